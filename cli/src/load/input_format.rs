@@ -43,6 +43,8 @@ pub fn read_sample(reader: &mut impl BufRead, is_pipe: bool) -> io::Result<(Vec<
         reader.consume(bytes);
         let sample_bytes = match start.iter().rposition(|byte| *byte == b'\n') {
             _ if bytes == 0 || start.len() == SAMPLE_BYTES => start.len(),
+            // The incomplete line at the end may be all that shows that binary data are not rows.
+            Some(end) if end + 1 < start.len() && is_binary(&start) => continue,
             Some(end) if is_pipe && end >= MARK_BYTES_MAX as usize => end + 1,
             Some(_) | None => continue,
         };
@@ -64,16 +66,19 @@ pub fn check_is_text(sample: &[u8], format: Option<Format>) -> Result<(), String
     };
     let are_rows = sample.split_inclusive(|byte| *byte == b'\n').all(is_row);
     let first_line = sample.split(|byte| *byte == b'\n').next().unwrap_or_default();
-    // A short input may lack a zero byte by chance. Text in a single-byte encoding has none of these control bytes.
-    let is_binary = sample.contains(&0)
-        || sample.iter().any(|byte| (2..=8).contains(byte))
-            && str::from_utf8(sample).is_err_and(|error| error.error_len().is_some());
-    if is_binary && (!are_rows || looks_binary(first_line) && format != Some(Format::Tsv)) {
+    if is_binary(sample) && (!are_rows || looks_binary(first_line) && format != Some(Format::Tsv)) {
         return Err("the input is not text; unpack it or save it as UTF-8. Only gzip, and UTF-16 with a byte-order \
                     mark, are converted. For rows with zero bytes in their keys, use --format tsv"
             .into());
     }
     Ok(())
+}
+
+fn is_binary(sample: &[u8]) -> bool {
+    // A short input may lack a zero byte by chance. Text in a single-byte encoding has none of these control bytes.
+    sample.contains(&0)
+        || sample.iter().any(|byte| (2..=8).contains(byte))
+            && str::from_utf8(sample).is_err_and(|error| error.error_len().is_some())
 }
 
 /// Reads as much of an input as shows its format.
@@ -168,6 +173,17 @@ mod tests {
     fn format_of(text: &str, options: &[&str]) -> InputFormat {
         let Command::Load(args) = Cli::parse_from([&["shkv", "load", "-"], options].concat()).command else { panic!() };
         InputFormat::of(&read_head(&mut text.as_bytes()).unwrap(), &args)
+    }
+
+    #[test]
+    fn binary_pipe_is_refused_although_its_lines_have_tabs() {
+        let check = |input: &[u8]| {
+            let (start, sample_bytes) = read_sample(&mut &*input, true).unwrap();
+            check_is_text(&start[..sample_bytes], None)
+        };
+        assert!(check(b"\x91\x00a\tb\n\x92\tc").is_err());
+        assert!(check(b"\x28\xb5\x2f\xfd\x00a\tb\n").is_err());
+        assert!(check(b"\x91\x00a\tb\n").is_ok() && check(b"key\tb\nc").is_ok());
     }
 
     #[test]

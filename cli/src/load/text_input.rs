@@ -7,6 +7,8 @@ use std::io::{self, BufRead, BufReader, Cursor, ErrorKind, Read};
 
 /// Length of the longest byte-order mark.
 pub const MARK_BYTES_MAX: u64 = 3;
+/// The first bytes of a file of zstd, whose header has no adjacent zero bytes.
+const ZSTD_START: &[u8] = b"\x28\xb5\x2f\xfd";
 /// Size of the read buffer.
 pub const READ_BYTES: usize = 1 << 20;
 /// Maximum size of the text that is decoded from UTF-16 at a time.
@@ -49,7 +51,7 @@ pub fn is_unmarked_utf16(line: &[u8]) -> bool {
 /// Returns whether a line starts like an archive or another encoding. Single zero bytes may separate the parts of a key.
 pub fn looks_binary(line: &[u8]) -> bool {
     let key = line.split(|byte| *byte == b'\t').next().unwrap_or_default();
-    key.windows(2).any(|pair| pair == [0, 0]) || is_unmarked_utf16(line)
+    key.starts_with(ZSTD_START) || key.windows(2).any(|pair| pair == [0, 0]) || is_unmarked_utf16(line)
 }
 
 /// Decodes `source` to UTF-8. Also returns its encoding. Input in any other encoding is passed on unchanged.
