@@ -42,6 +42,8 @@ pub enum Feature {
     Barriers,
     /// Transactions over several shards wait for locks, and only in descending order of the shards.
     LockQueues,
+    /// A change that sets the same expiry time again writes the row.
+    RepeatedExpiry,
 }
 
 impl Feature {
@@ -55,7 +57,7 @@ impl Feature {
             Self::LateRetries | Self::EtcdValuesOnce | Self::UrgentTrims => 5,
             Self::Slots => 6,
             Self::ClockResets => 7,
-            Self::ReservedSnapshots | Self::Barriers | Self::LockQueues => 8,
+            Self::ReservedSnapshots | Self::Barriers | Self::LockQueues | Self::RepeatedExpiry => 8,
         }
     }
 

@@ -109,6 +109,31 @@ fn watch_notices_a_field_that_gets_the_same_value() {
 }
 
 #[test]
+fn watch_notices_the_same_expiry_time() {
+    const AT: &str = "4000000000000";
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = start(&folder);
+    let mut redis = Redis::connect(&cluster);
+    let mut is_noticed = |before: &str, command: &str| {
+        for line in ["DEL w k", before, "WATCH w", command] {
+            let reply = execute(&mut redis, line);
+            assert!(!reply.starts_with("ERR"), "{line}: {reply}");
+        }
+        redis.check_replies("MULTI => OK\n SET k 1 => QUEUED");
+        execute(&mut redis, "EXEC");
+        execute(&mut redis, "EXISTS k") == "0"
+    };
+    let expiring = format!("SET w 1 PXAT {AT}");
+    assert!(is_noticed(&expiring, &format!("PEXPIREAT w {AT}")));
+    assert!(is_noticed(&expiring, &format!("GETEX w PXAT {AT}")));
+    assert!(is_noticed(&expiring, &format!("EVAL return(redis.call('PEXPIREAT','w','{AT}')) 0")));
+    assert!(is_noticed(&format!("HSETEX w PXAT {AT} FIELDS 1 f 1"), &format!("HPEXPIREAT w {AT} FIELDS 1 f")));
+    assert!(!is_noticed(&expiring, &format!("PEXPIREAT w {AT} GT")));
+    assert!(!is_noticed("SET w 1", "GETEX w PERSIST"));
+    assert!(!is_noticed("SET w 1", "EVAL return(redis.call('GETEX','w','PERSIST')) 0"));
+}
+
+#[test]
 fn script_deletes_a_prefix_of_any_size_beside_writers() {
     let folder = tempfile::tempdir().unwrap();
     let cluster = start(&folder);

@@ -68,7 +68,7 @@ async fn swap_reaches_waiting_clients_and_survives_a_restart() {
     let item = "x".repeat(5_000); // two of them make the list a tree
     redis.check_replies(&format!("SET name blue => OK\nRPUSH jobs {item} {item} last => 3\nSWAPDB 0 0 => OK"));
     redis.check_replies(
-        "SWAPDB 7 8 => OK\nMULTI => OK\nSWAPDB 0 1 => ERR SWAPDB is not possible between MULTI and EXEC",
+        "SWAPDB 7 8 => OK\nMULTI => OK\nSWAPDB 0 1 => ERR Command not allowed inside a transaction: SWAPDB",
     );
     redis.check_replies("DISCARD => OK");
     let client = cluster.client().await;

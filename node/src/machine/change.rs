@@ -9,11 +9,11 @@ use crate::rows::write_outcomes::Outcome;
 use crate::testing::faults::{Bug, entry_clock, planted};
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
-use shkv_proto::codec;
 use shkv_proto::limits::VALUE_BYTES_MAX;
 use shkv_proto::message::{
     Batch, BatchOp, Change, ChangeDone, ChangeOp, Expiry, Failure, NEVER, Prepare, RefusalCode, RetryId, Write,
 };
+use shkv_proto::{Feature, codec};
 
 /// Head of a [`WriteKind::Expire`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -86,6 +86,8 @@ struct RowChange {
     expires: u64,
     /// Whether the row must be written.
     is_changed: bool,
+    /// Whether setting the same expiry time again writes the row, so that a Redis `WATCH` notices it.
+    writes_same_expiry: bool,
     /// Concatenated values that the read operations have returned.
     read: BytesMut,
 }
@@ -150,7 +152,7 @@ impl RowChange {
                 let expires = expiry.at(now);
                 let is_set = self.value.is_some() && only.allows(self.expires, expires);
                 if is_set {
-                    self.is_changed |= self.expires != expires;
+                    self.is_changed |= self.expires != expires || (self.writes_same_expiry && expires != NEVER);
                     self.expires = expires;
                 }
                 Ok(i64::from(is_set))
@@ -183,7 +185,8 @@ impl AppliedWrite<'_> {
         }
         let version = before.as_ref().map(|row| row.version);
         let (value, expires) = before.map_or((None, NEVER), |OwnedRow { value, expires, .. }| (Some(value), expires));
-        let mut row = RowChange { value, expires, is_changed: false, read: BytesMut::new() };
+        let writes_same_expiry = self.view.state.rules.have(Feature::RepeatedExpiry);
+        let mut row = RowChange { value, expires, is_changed: false, writes_same_expiry, read: BytesMut::new() };
         let (mut tail, mut results) = (self.data.slice_ref(tail), Vec::with_capacity(change.ops.len()));
         if change.ops.iter().map(|op| op.value_bytes() as usize).sum::<usize>() != tail.len() {
             return Err(BadEntry::new("the values of a change have another length than its operations say"));
@@ -194,7 +197,7 @@ impl AppliedWrite<'_> {
                 Err(failure) => return Ok(Err(self.record_refusal(id, failure))),
             }
         }
-        let RowChange { value, expires, is_changed, read } = row;
+        let RowChange { value, expires, is_changed, read, .. } = row;
         let exists = value.is_some();
         match value {
             _ if !is_changed => {}

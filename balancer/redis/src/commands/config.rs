@@ -58,7 +58,8 @@ impl Config {
             (b"GET", [_, ..]) => Self::get(rest),
             (b"SET", [_, ..]) => Self::set(rest),
             (b"RESETSTAT", []) => Ok(Self::ResetStats),
-            (b"SET" | b"REWRITE", _) => Err(refusal()),
+            (b"SET", []) => Err(wrong_argument_count("config|set")),
+            (b"REWRITE", _) => Err(Reply::error("The server is running without a config file")),
             _ => Err(unknown_subcommand("CONFIG", first)),
         }
     }
@@ -126,7 +127,7 @@ impl SlowLogSetting {
 }
 
 fn refusal() -> Reply {
-    Reply::error("CONFIG cannot change settings: they are options of the command that starts shkv")
+    Reply::error("CONFIG SET failed - settings are options of the command that starts shkv")
 }
 
 fn invalid_value(name: &str, text: &str) -> Reply {

@@ -7,7 +7,7 @@ use super::flush;
 use super::keys;
 use crate::cluster::ListedSlots;
 use crate::executor::{Committed, Executor, Transaction};
-use crate::resp::arguments::{Arguments, syntax_error, wrong_argument_count};
+use crate::resp::arguments::{Arguments, not_an_integer, syntax_error, wrong_argument_count};
 use crate::resp::numbers::integer;
 use crate::resp::reply::Reply;
 use crate::storage::listing::KeyListing;
@@ -53,7 +53,8 @@ impl DatabaseCommand {
                 _ => return Err(syntax_error()),
             },
             ("COPY", [_, _, _, ..]) => copy(arguments)?,
-            ("MOVE", [_, _]) => {
+            ("MOVE", [_, database]) => {
+                database_at(integer(database).ok_or_else(not_an_integer)?)?;
                 let reason = "no transaction spans two databases; use COPY with DB and DEL, or RENAME within one";
                 return Err(Reply::error(format_args!("MOVE is not supported, because {reason}")));
             }
@@ -224,6 +225,7 @@ mod tests {
             ("SWAPDB a 0", "ERR invalid first DB index"),
             ("SWAPDB 0 1.5", "ERR invalid second DB index"),
             ("SWAPDB 0 16", "ERR DB index is out of range"),
+            ("MOVE k x", "ERR value is not an integer or out of range"),
             ("KEYS", "ERR wrong number of arguments for 'keys' command"),
         ] {
             assert_eq!(parse(line), Err(Reply::Error(error.into())), "{line}");

@@ -53,6 +53,7 @@ pub(crate) struct DatabaseSize {
 pub(crate) struct Usage {
     pub(crate) resident_bytes: u64,
     pub(crate) resident_bytes_max: u64,
+    pub(crate) cached_scripts: usize,
     pub(crate) connections: u64,
     pub(crate) rejected_connections: u64,
     pub(crate) commands: u64,
@@ -81,6 +82,7 @@ impl Usage {
             size("used_memory", self.resident_bytes),
             size("used_memory_rss", self.resident_bytes),
             size("used_memory_peak", self.resident_bytes_max),
+            format!("number_of_cached_scripts:{}\r\n", self.cached_scripts),
             "maxmemory:0\r\nmaxmemory_human:0B\r\nmaxmemory_policy:noeviction\r\n".into(),
         ]
         .concat()

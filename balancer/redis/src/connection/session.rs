@@ -314,8 +314,9 @@ impl Session {
                 Ok(Command::Reply(Settings::caching(self.tracking.as_mut(), answer, true)))
             }
             (None, _) if is_harmless => Ok(Command::Reply(Reply::Null)),
+            (None, "SAVE" | "SHUTDOWN") => Err(not_in_transaction(name)),
             (None, _) if DatabaseCommand::parse(name, words)?.is_some() || is_connection_command(name) => {
-                Err(Reply::error(format_args!("{name} is not possible between MULTI and EXEC")))
+                Err(not_in_transaction(name))
             }
             (None, _) => Err(table::unknown_command(first, words)),
         });
@@ -560,6 +561,10 @@ impl Session {
     }
 }
 
+fn not_in_transaction(name: &str) -> Reply {
+    Reply::error(format_args!("Command not allowed inside a transaction: {name}"))
+}
+
 fn is_exec(words: &[Bytes]) -> bool {
     matches!(words, [name] if name.eq_ignore_ascii_case(b"EXEC"))
 }
@@ -577,6 +582,7 @@ fn is_harmless(name: &str, words: &[Bytes]) -> bool {
     let subcommands = "GETNAME GETREDIR ID INFO NO-EVICT NO-TOUCH SETINFO SETNAME TRACKINGINFO";
     match (name, words) {
         ("CLIENT", [first, ..]) => subcommands.split(' ').any(|known| first.eq_ignore_ascii_case(known.as_bytes())),
+        ("CONFIG", _) => !matches!(Config::parse(words), Ok(Config::Set { .. } | Config::ResetStats)),
         ("ACL" | "COMMAND" | "INFO" | "LASTSAVE" | "LATENCY" | "ROLE" | "SLOWLOG", _) => true,
         ("READONLY" | "READWRITE" | "WAIT" | "WAITAOF", _) => true,
         _ => false,

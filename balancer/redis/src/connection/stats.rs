@@ -62,7 +62,7 @@ impl Stats {
     }
 
     /// Returns the current figures. The rate of commands is the average since an earlier call.
-    pub(crate) fn usage(&self, uptime: Duration) -> Usage {
+    pub(crate) fn usage(&self, uptime: Duration, cached_scripts: usize) -> Usage {
         let status = process_status();
         let commands = self.commands.load(Ordering::Relaxed);
         let mut rate = self.rate.lock();
@@ -74,6 +74,7 @@ impl Stats {
         Usage {
             resident_bytes: bytes_in(&status, "VmRSS:"),
             resident_bytes_max: bytes_in(&status, "VmHWM:"),
+            cached_scripts,
             connections: self.connections.load(Ordering::Relaxed),
             rejected_connections: self.rejected_connections.load(Ordering::Relaxed),
             commands,

@@ -164,6 +164,10 @@ impl ScriptCache {
         }
     }
 
+    pub(crate) fn count(&self) -> usize {
+        self.0.lock().scripts.len()
+    }
+
     pub(super) fn clear(&self) {
         *self.0.lock() = Entries::default();
     }

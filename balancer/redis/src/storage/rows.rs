@@ -399,7 +399,9 @@ impl RowSet {
         if expires <= self.now {
             self.remove(key);
         } else if let RowState { row: Some(row), is_written, .. } = self.read(key) {
-            *is_written |= std::mem::replace(&mut row.expires, expires) != expires;
+            // As in Redis, WATCH notices the same expiry time, but not PERSIST of a key that has none.
+            *is_written |= row.expires != NEVER || expires != NEVER;
+            row.expires = expires;
         }
     }
 

@@ -57,6 +57,24 @@ fn change_ops_apply_in_order_and_return_results() {
 }
 
 #[test]
+fn same_expiry_writes_the_row_from_level_8() {
+    let mut view = view();
+    clock(&mut view, 1_000);
+    let revision_after = |view: &mut View, ops: &[ChangeOp]| {
+        apply_one(view, WriteKind::Change, change(b"n", ops, None), b"").expect("nothing is locked");
+        view.revision
+    };
+    assert_eq!(revision_after(&mut view, &[ChangeOp::Add { by: 1 }, after(10)]), 1);
+    assert_eq!(revision_after(&mut view, &[after(10)]), 1, "logs of earlier levels replay as before");
+    let level = Feature::RepeatedExpiry.level();
+    apply_one(&mut view, WriteKind::Rules, encoded(&level), b"").expect("the level is known");
+    assert_eq!(revision_after(&mut view, &[after(10)]), 2);
+    let never = [ChangeOp::Expire { expiry: Expiry::Never, only: ExpireIf::Always }];
+    assert_eq!(revision_after(&mut view, &never), 3);
+    assert_eq!(revision_after(&mut view, &never), 3);
+}
+
+#[test]
 fn failed_change_leaves_the_row_unchanged() {
     let mut view = view();
     apply_one(&mut view, WriteKind::Put, head(b"max"), i64::MAX.to_string().as_bytes()).expect("no condition");

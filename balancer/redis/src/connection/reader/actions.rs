@@ -83,7 +83,12 @@ impl Reader {
                 self.reply(self.cluster.as_ref().map_or(Reply::OK, |it| it.reply(&words, server.tls.is_some())))
                     .await?;
             }
-            Action::Client(_) | Action::Role | Action::Info(_) | Action::SlowLog(_) | Action::Wait { .. } => {
+            Action::Client(_)
+            | Action::Config(_)
+            | Action::Role
+            | Action::Info(_)
+            | Action::SlowLog(_)
+            | Action::Wait { .. } => {
                 let reply = self.report(action).await;
                 self.reply(reply).await?;
             }
@@ -95,10 +100,6 @@ impl Reader {
                     is_broadcast: self.cluster.is_some(),
                 };
                 let reply = server.functions.run(&words, &context).await.unwrap_or_else(|error| error);
-                self.reply(reply).await?;
-            }
-            Action::Config(config) => {
-                let reply = self.config(config).await.unwrap_or_else(|failure| Reply::from_failure(&failure));
                 self.reply(reply).await?;
             }
             Action::Channels(command) => {
@@ -206,6 +207,7 @@ impl Reader {
         match action {
             Action::Reply(reply) => reply,
             Action::Client(words) => self.client(&words).unwrap_or_else(|error| error),
+            Action::Config(config) => self.config(config).await.unwrap_or_else(|failure| Reply::from_failure(&failure)),
             Action::Role => self.server_info().role.reply(),
             Action::Info(sections) => self.info(&sections).await,
             Action::SlowLog(words) => {
@@ -297,7 +299,9 @@ impl Reader {
         } else {
             server.key_counts.recent(&server.executor, &options.caller).await
         };
-        self.server_info().info(sections, server.run_id(), &keys, &server.stats.usage(server.started.elapsed()))
+        let cached_scripts = self.session.scripts.cache.count();
+        let usage = server.stats.usage(server.started.elapsed(), cached_scripts);
+        self.server_info().info(sections, server.run_id(), &keys, &usage)
     }
 
     async fn config(&mut self, config: Config) -> Result<Reply, Failure> {
