@@ -26,7 +26,7 @@ use shkv_client::{KeyRange, RangeCheck, WrittenRow};
 use shkv_net::agreed_time;
 use shkv_proto::KeyspaceId;
 use shkv_proto::keys::prefix_end;
-use shkv_proto::limits::{KEY_BYTES_MAX, PAGE_BYTES_DEFAULT, RANGE_ROWS_MAX};
+use shkv_proto::limits::{KEY_BYTES_MAX, PAGE_BYTES_DEFAULT, PAGE_ROWS_MAX, RANGE_ROWS_MAX};
 use shkv_proto::merge::Page;
 use shkv_proto::message::{Failure, Scan};
 use std::sync::Arc;
@@ -35,8 +35,8 @@ use std::sync::Arc;
 pub(crate) const CONCURRENT_ROWS_MAX: usize = 64;
 /// Maximum number of rows in a list if the request has no `limit`.
 const LIMIT_DEFAULT: u64 = 1_000;
-/// Maximum number of rows that are read from the store at once while a list is sent.
-const PAGE_ROWS: u64 = 1_000;
+/// Usual size of the JSON of a row besides its key and value.
+const ROW_SYNTAX_BYTES: usize = 48;
 /// Maximum number of items that are returned of a collection.
 const ITEMS_MAX: usize = 1_000;
 
@@ -409,7 +409,7 @@ async fn read_page(
     state: &ListState,
     options: &RequestOptions,
 ) -> Result<(Bytes, Option<ListState>), Failure> {
-    let scan = &Scan { rows_max: state.limit.min(PAGE_ROWS) as u32, ..state.scan.clone() };
+    let scan = &Scan { rows_max: state.limit.min(PAGE_ROWS_MAX as u64) as u32, ..state.scan.clone() };
     let (rows, mut next, may_continue) = if state.is_started {
         let Page { rows, next, .. } = store.scan(scan, None, options).await?;
         (rows, next, true)
@@ -421,7 +421,10 @@ async fn read_page(
         (rows, next, is_large && state.checked_in.is_none())
     };
     let range = range_for_check(state, &rows, next.as_ref());
-    let mut text = Vec::from(if state.is_started { "" } else { "{\"rows\":[" });
+    let mut text = Vec::with_capacity(rows.iter().map(|row| row.key.len() + row.value.len() + ROW_SYNTAX_BYTES).sum());
+    if !state.is_started {
+        text.extend(b"{\"rows\":[");
+    }
     for (at, row) in rows.iter().enumerate() {
         if state.has_rows || at > 0 {
             text.push(b',');
