@@ -117,7 +117,9 @@ fn change_expiries(
     let replies = tree::all(names.iter().map(|name| {
         let field = hash.field(name)?;
         let (reply, expires) = decide(field.as_ref());
-        if let Some((field, expires)) = field.zip(expires).filter(|(field, expires)| field.expires != *expires) {
+        // As for keys, WATCH notices the same expiry time.
+        let is_written = |(field, expires): &(Field, u64)| field.expires != NEVER || *expires != NEVER;
+        if let Some((field, expires)) = field.zip(expires).filter(is_written) {
             hash.set(name, Field { expires, ..field })?;
             is_changed = true;
         }
