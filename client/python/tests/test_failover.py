@@ -1,7 +1,6 @@
 """An address hangs, or returns something else than a response of shkv."""
 
 import contextlib
-import gzip
 import json
 import math
 import threading
@@ -97,12 +96,10 @@ def test_trickling_response_times_out(proxy, connect):
         response(200, b"<html>Welcome</html>\n"),
         response(200, b"{}\n"),
         response(200, b"[1]\n"),
-        response(200, b"not gzip", "content-encoding: gzip"),
-        response(200, gzip.compress(b"{}")[:-4], "content-encoding: gzip"),
         response(502, b'{"error":{"code":1,"message":null}}'),
         b"SSH-2.0\r\n\r\n",
     ],
-    ids=["page", "object", "list", "not-gzip", "cut-gzip", "error", "not-http"],
+    ids=["page", "object", "list", "error", "not-http"],
 )
 def test_invalid_response_is_a_documented_outcome(reply, connect, proxy, shkv_url, monkeypatch):
     proxy.on_response = lambda data: reply

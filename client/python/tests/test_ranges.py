@@ -44,6 +44,14 @@ def test_scan_of_keys_transfers_no_values(connect, proxy):
     assert all(b"keys_only" in request for request in proxy.requests if request.startswith(b"GET"))
 
 
+def test_scan_of_large_rows_has_short_pages(connect, proxy):
+    db = connect(proxy.url)
+    for key in KEYS[:10]:
+        db.put(key, "v" * (1 << 20))
+    assert [row.key for row in db.scan()] == KEYS[:10]
+    assert any(b"cursor=" in request for request in proxy.requests)
+
+
 def test_delete_prefix_deletes_only_its_rows(either):
     either.put_many(dict.fromkeys(KEYS, ""))
     assert either.delete_prefix("1") == 1000 and either.delete_prefix("1") == 0

@@ -105,7 +105,7 @@ class Cluster:
     def send(self, connection: Connection, message: Message, key: str | None, seconds: float) -> Call[None]:
         """Sends a request whose response is due in `seconds`."""
         address = connection.address
-        headers = {"host": address.authority, "user-agent": "shkv-python", "accept-encoding": "gzip"}
+        headers = {"host": address.authority, "user-agent": "shkv-python", "accept-encoding": "identity"}
         headers |= message.headers or {}
         headers["shkv-deadline-ms"] = str(max(1, int(min(seconds, self.timeout) * SERVER_SHARE * 1000)))
         if address.authorization is not None:

@@ -8,7 +8,6 @@ import contextlib
 import os
 import socket
 import ssl
-import zlib
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -23,7 +22,7 @@ CONNECT_S_MAX = 2.0
 READ_BYTES_MAX = 1 << 16
 # A transfer that is slower than this counts as hung.
 BYTES_PER_S_MIN = 16 << 10
-TRANSPORT_ERRORS = (OSError, h11.RemoteProtocolError, zlib.error)
+TRANSPORT_ERRORS = (OSError, h11.RemoteProtocolError)
 
 
 class Timer:
@@ -63,7 +62,6 @@ class Connection:
         self.pid = os.getpid()
         self._socket = connected
         self._http = h11.Connection(h11.CLIENT)
-        self._gzip: zlib._Decompress | None = None
 
     def close(self) -> None:
         self._socket.close()
@@ -101,19 +99,12 @@ class Connection:
     def read_head(self, timer: Timer) -> Call[Response]:
         while not isinstance(event := (yield from self._next_event(timer)), h11.Response):
             pass  # an informational response
-        headers = dict(event.headers)
-        is_gzip = headers.get(b"content-encoding") == b"gzip"
-        self._gzip = zlib.decompressobj(zlib.MAX_WBITS | 16) if is_gzip else None
-        return Response(event.status_code, headers)
+        return Response(event.status_code, dict(event.headers))
 
     def read_chunk(self, timer: Timer) -> Call[bytes | None]:
         """Returns the next part of the body, or None at its end."""
         event = yield from self._next_event(timer)
-        if isinstance(event, h11.Data):
-            return self._gzip.decompress(event.data) if self._gzip else bytes(event.data)
-        if self._gzip and not self._gzip.eof:
-            raise zlib.error("the compressed body is incomplete")
-        return None
+        return bytes(event.data) if isinstance(event, h11.Data) else None
 
     def read_body(self, timer: Timer) -> Call[bytes]:
         chunks = []

@@ -87,7 +87,7 @@ class Keyspace:
         wanted = to_bytes(key)
 
         def parse(response: Response) -> Row:
-            version = response.headers[b"etag"].removeprefix(b"W/").strip(b'"').removesuffix(b"-gzip")
+            version = response.headers[b"etag"].removeprefix(b"W/").strip(b'"')
             return Row(wanted, response.body, int(version))
 
         return _unless_missing(Request(self.cluster, self._for_row(key, self._read("", {})), parse).send())

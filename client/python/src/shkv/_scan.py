@@ -6,7 +6,9 @@ from shkv._rows import Row
 from shkv._snapshot import SnapshotLease, take_snapshot
 from shkv._steps import Call
 
-PAGE_ROWS = 1_000
+# The first page is short, because a longer range reads it twice.
+FIRST_PAGE_ROWS = 1_000
+PAGE_ROWS = 10_000
 
 
 def check_limit(limit: int | None) -> None:
@@ -23,20 +25,23 @@ class Scan:
         self._snapshot: SnapshotLease | None = None
         check_limit(limit)
         self._keyspace = keyspace
-        flags = {"reverse": reverse, "keys_only": keys_only}
+        # With `check`, a page of large rows also ends at 4 MiB.
+        flags = {"reverse": reverse, "keys_only": keys_only, "check": True}
         self._parameters: Bounds = {**bounds, **{name: "true" for name, is_set in flags.items() if is_set}}
+        self._page_rows = FIRST_PAGE_ROWS
         self._rows_left = limit
         self._needs_snapshot = keyspace.snapshot is None
         self.is_complete = limit == 0
 
     def next_page(self) -> Call[list[Row]]:
-        self._parameters["limit"] = str(min(PAGE_ROWS, self._rows_left or PAGE_ROWS))
+        self._parameters["limit"] = str(min(self._page_rows, self._rows_left or PAGE_ROWS))
         page = yield from self._keyspace.list_page(self._parameters)
         if self._needs_snapshot and not self._is_last(page):
             self._snapshot = yield from take_snapshot(self._keyspace, None)
             self._keyspace = self._snapshot.keyspace
             page = yield from self._keyspace.list_page(self._parameters)
         self._needs_snapshot = False
+        self._page_rows = PAGE_ROWS
         self.is_complete = self._is_last(page)
         self._parameters["cursor"] = page.cursor
         if self._rows_left is not None:
