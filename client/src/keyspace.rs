@@ -103,11 +103,16 @@ impl Keyspace {
 
     /// Returns the options of a linearizable request, or of one at the snapshot.
     pub(crate) fn options(&self, timeout: Duration) -> RequestOptions {
+        self.options_until(span_of(timeout).deadline, self.resolved_at())
+    }
+
+    #[inline]
+    fn options_until(&self, deadline: Instant, resolved_at: Option<Epoch>) -> RequestOptions {
         let options = RequestOptions {
             hides_pages: self.hides_pages,
-            resolved_at: self.resolved_at(),
+            resolved_at,
             idempotency_key: self.idempotency_key.clone(),
-            ..RequestOptions::within(timeout)
+            ..RequestOptions::until(deadline)
         };
         match self.snapshot_read() {
             Some(snapshot) => options.at(snapshot),
@@ -139,15 +144,19 @@ impl Keyspace {
 
     /// Returns the id of the rows, and the epoch of the map in which they have the name.
     async fn resolve(&self, deadline: Instant) -> Result<(KeyspaceId, Option<Epoch>), Error> {
-        let name = match self.name_or_id() {
-            Ok(name) => name,
-            Err(id) => return Ok((id, self.resolved_at())),
-        };
         loop {
-            if let Some((id, epoch)) = self.inner.resolve_cached(name) {
-                return Ok((id, Some(epoch)));
-            }
-            Box::pin(self.inner.find_keyspace(name, deadline)).await?;
+            match self.resolve_cached() {
+                Ok(resolved) => return Ok(resolved),
+                Err(name) => Box::pin(self.inner.find_keyspace(name, deadline)).await?,
+            };
+        }
+    }
+
+    /// Like [`Keyspace::resolve`], by the cached map. The error is the name that it lacks.
+    fn resolve_cached(&self) -> Result<(KeyspaceId, Option<Epoch>), &str> {
+        match self.name_or_id() {
+            Ok(name) => self.inner.resolve_cached(name).map(|(id, epoch)| (id, Some(epoch))).ok_or(name),
+            Err(id) => Ok((id, self.resolved_at())),
         }
     }
 
@@ -163,10 +172,13 @@ impl Keyspace {
         timeout: Duration,
         request: impl Fn(KeyspaceId, RequestOptions) -> F,
     ) -> Result<T, Error> {
-        let options = self.options(timeout);
+        let deadline = span_of(timeout).deadline;
         loop {
-            let (id, resolved_at) = self.resolve(options.deadline).await?;
-            match request(id, RequestOptions { resolved_at, ..options.clone() }).await.map_err(Into::into) {
+            let (id, resolved_at) = match self.resolve_cached() {
+                Ok(resolved) => resolved,
+                Err(_) => Box::pin(self.resolve(deadline)).await?,
+            };
+            match request(id, self.options_until(deadline, resolved_at)).await.map_err(Into::into) {
                 Err(error) if self.has_other_rows(resolved_at, &error) => {}
                 result => return result,
             }
