@@ -169,7 +169,7 @@ impl Cluster {
             map_read_requested: Notify::new(),
             heartbeat_requested: Notify::new(),
             long_poll_permits: Arc::new(Semaphore::new(LONG_POLLS_MAX)),
-            flow_control: Arc::default(),
+            flow_control: FlowControl::of_member(),
             withdraw: stop.child_token(),
             stop,
             tasks,
@@ -334,6 +334,7 @@ impl Cluster {
             health.direct_requests.insert(node, tail.direct_requests);
             health.shard_clock_leads_ms.insert(node, tail.shard_clock_lead_ms.unwrap_or(0));
             health.overloads.insert(node, tail.is_overloaded.unwrap_or(false));
+            health.starvations.insert(node, tail.starved_of);
             health.client_settings.insert(node, tail.client_settings.unwrap_or_default());
             health.record_storage(node, tail.storage);
             health.record_status(node, status, now)

@@ -70,6 +70,8 @@ pub struct Health {
     pub(crate) shard_clock_leads_ms: BTreeMap<NodeId, u64>,
     /// Whether the process of each node was overloaded at its last report.
     pub(crate) overloads: BTreeMap<NodeId, bool>,
+    /// What the requests at each node waited for in vain, at its last report.
+    pub(crate) starvations: BTreeMap<NodeId, Option<String>>,
     pub(crate) client_settings: BTreeMap<NodeId, Vec<ClientSetting>>,
     /// The time of a sync in each node's notice before the last one, in microseconds.
     earlier_sync_us: BTreeMap<NodeId, u32>,
@@ -117,6 +119,7 @@ impl Health {
             direct_requests: BTreeMap::new(),
             shard_clock_leads_ms: BTreeMap::new(),
             overloads: BTreeMap::new(),
+            starvations: BTreeMap::new(),
             client_settings: BTreeMap::new(),
             earlier_sync_us: BTreeMap::new(),
             disconnected: BTreeSet::new(),
@@ -419,6 +422,12 @@ impl Health {
         let mut times = Vec::from_iter(live.map(|(_, notice)| notice.sync_us));
         times.sort_unstable();
         times.get(times.len() / 2).copied().unwrap_or(0)
+    }
+
+    /// Returns the live nodes whose requests wait in vain, with what they wait for.
+    pub(crate) fn starved_nodes(&self, now: Instant) -> Vec<(NodeId, String)> {
+        let live = self.starvations.iter().filter(|(node, _)| self.is_live(**node, now));
+        live.filter_map(|(node, budget)| Some((*node, budget.clone()?))).collect()
     }
 
     /// Returns the live nodes whose process is overloaded.

@@ -6,7 +6,6 @@ use crate::cluster::{Cluster, unix_ms};
 use crate::node_metrics::NodeMetrics;
 use parking_lot::Mutex;
 use shkv_net::local::{RequestRates, Sample};
-use shkv_net::platform;
 use shkv_proto::KeyspaceId;
 use shkv_proto::message::{KindWork, LATENCY_BOUNDS_US};
 use std::collections::{BTreeMap, VecDeque};
@@ -46,9 +45,6 @@ impl LoadHistory {
 
 /// Takes samples until the balancer stops.
 pub(crate) async fn run(cluster: Arc<Cluster>) {
-    if platform::is_simulated() {
-        return; // nothing reads the samples of a simulation
-    }
     let mut before = BTreeMap::new();
     let mut is_first = true;
     while cluster.stop.run_until_cancelled(tokio::time::sleep(SAMPLE_EVERY)).await.is_some() {

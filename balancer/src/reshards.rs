@@ -4,7 +4,6 @@
 //! a name. Once they have all rows, one change of the map moves them to the keyspace and removes the source shards from it.
 
 use serde::{Deserialize, Serialize};
-use shkv_net::platform;
 use shkv_proto::map::ShardInfo;
 use shkv_proto::message::{CopyShards, ReshardStatus};
 use shkv_proto::slots::HashFunction;
@@ -12,8 +11,8 @@ use shkv_proto::{KeyspaceId, Map, ShardId};
 
 /// Seconds for which source shards remain after the target shards have started to serve.
 const SOURCE_RETENTION_S: u64 = 120;
-/// The retention of source shards in a simulation, in seconds.
-const SOURCE_RETENTION_S_SIMULATED: u64 = 3;
+/// The retention of source shards with tiny steps, in seconds.
+const TINY_SOURCE_RETENTION_S: u64 = 3;
 
 /// Seconds without progress from which a reshard counts as stalled. A failover of a source takes less.
 const STALLED_AFTER_S: u64 = 10;
@@ -79,7 +78,7 @@ impl Reshard {
     /// Returns the time at which the source shards are removed, in seconds since 1970, or `None` until all target shards serve. Scans that
     /// started before the switch can read the source shards until that time, and watches receive their last changes.
     pub(crate) fn source_removal_unix_s(&self) -> Option<u64> {
-        let retention_s = if platform::is_simulated() { SOURCE_RETENTION_S_SIMULATED } else { SOURCE_RETENTION_S };
+        let retention_s = shkv_net::member::limits().steps.select(SOURCE_RETENTION_S, TINY_SOURCE_RETENTION_S);
         self.opened_unix_s.map(|opened| opened + retention_s)
     }
 

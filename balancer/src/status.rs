@@ -8,6 +8,7 @@ use crate::control::auto_sharding::SHARD_BYTES;
 use crate::health::Health;
 use crate::problems::{self, ClientEvidence, Evidence};
 use crate::reshards::Reshard;
+use shkv_net::member::{self, Member};
 use shkv_proto::codec::CodecError;
 use shkv_proto::map::DEFAULT_KEYSPACE;
 use shkv_proto::map::ShardInfo;
@@ -92,7 +93,10 @@ fn problems_in(cluster: &Cluster, status: &StatusDone) -> Vec<Problem> {
     let state = cluster.state();
     let reshards = state.iter().flat_map(|state| &state.reshards);
     let stalled = reshards.filter_map(|reshard| Some((reshard.keyspace, reshard.stall(now)?.to_owned())));
-    let evidence = evidence.with_stalled_reshards(stalled.collect());
+    let own_starvation = member::with(Member::starved_of).map(|budget| (&cluster.setup.addr[..], budget));
+    let evidence = evidence
+        .with_stalled_reshards(stalled.collect())
+        .with_starvation(cluster.health(Health::starved_nodes), own_starvation);
     problems::find(&evidence.with_quotas(cluster.keyspaces().unwrap_or_default().quotas))
 }
 

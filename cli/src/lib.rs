@@ -22,6 +22,7 @@ use rows::{atomic_ops, lock, range, single_row, snapshot, txn, watch};
 use rustix::fs::Mode;
 use server::process;
 use shkv_net::task::boxed;
+use shkv_net::{member, memory};
 use shkv_proto::message::BuildInfo;
 use status::{StatusView, top};
 use std::process::ExitCode;
@@ -47,7 +48,14 @@ pub fn main() -> ExitCode {
     }
     if cli.command.serves() {
         process::raise_open_files_limit();
-        cli.command.balancer_memory_bytes().into_iter().for_each(shkv_net::memory::set_budget);
+        if let Some(bytes) = memory::limit_bytes().filter(|bytes| *bytes < memory::LIMIT_BYTES_MIN) {
+            let text = format!(
+                "this machine or container has {} MiB of memory, and a few large values would end the server; give it 1 GiB",
+                bytes >> 20
+            );
+            return outcome::report(Err(CliError::Failed(text)), format);
+        }
+        member::start(member::Limits::usual(cli.command.balancer_memory_bytes()));
     }
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     if cli.command.serves() {

@@ -66,7 +66,6 @@ impl CapacityMeter {
             let idle = NodeCapacity { total_percent: 100, spare_percent: 100, ..NodeCapacity::default() };
             return host.reports_capacity.load(std::sync::atomic::Ordering::Relaxed).then_some(idle);
         }
-        debug_assert!(!platform::is_simulated());
         let mut last = self.0.lock();
         if last.as_ref().is_none_or(|(sample, _)| node.now_us >= sample.node.now_us + SAMPLE_EVERY_US) {
             let sample = if cfg!(target_os = "linux") { Sample::take(node) } else { Sample::estimate(node) }?;

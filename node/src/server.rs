@@ -165,14 +165,12 @@ impl Node {
                 watching.space.refresh();
                 watching.space.log_change();
                 watching.log.log().fit_segments_to(watching.space.last_free_bytes());
-                if watching.space.wanted_bytes() > 0 && !platform::is_simulated() {
+                if watching.space.wanted_bytes() > 0 {
                     interval.reset_after(LOW_DISK_CHECK_EVERY);
                 }
             }
         }));
-        if !platform::is_simulated() {
-            handles[0].spawn(tracker.track_future(boxed(scrub::run(shared.clone()))));
-        }
+        handles[0].spawn(tracker.track_future(boxed(scrub::run(shared.clone()))));
         let probing = shared.clone();
         handles[0].spawn(tracker.track_future(boxed(async move {
             let probes = probing.contacts.probe_regularly(&probing.peers, || probing.routes());

@@ -2,7 +2,7 @@
 
 use parking_lot::Mutex;
 use shkv_net::distance::PeerTime;
-use shkv_net::platform;
+use shkv_net::member::{self, Scale};
 use shkv_proto::ShardId;
 use shkv_proto::limits::SHARD_CLOCK_LEAD_MS_MAX;
 use shkv_proto::message::{CopyShardsDone, FetchRowsDone};
@@ -49,14 +49,14 @@ pub struct ReshardTargets {
 #[derive(Debug, Default)]
 pub struct CopyPacer {
     last: Mutex<Option<Instant>>,
-    /// Number of calls in a simulation, where memory is never low.
+    /// Number of calls with tiny steps, where a quarter of them find memory low.
     calls: AtomicUsize,
 }
 
 impl CopyPacer {
     /// Returns whether more rows may be copied now. Changes of rows that were already copied are sent regardless.
     pub fn may_copy(&self, targets: &ReshardTargets, now: Instant) -> bool {
-        if platform::is_simulated() {
+        if member::limits().steps == Scale::Tiny {
             // Pseudo-random, so that no caller gets the same result on every call.
             let calls = self.calls.fetch_add(1, Ordering::Relaxed) as u64;
             return calls.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 62 > 0;

@@ -231,6 +231,8 @@ pub struct HeartbeatDoneTail {
     pub is_overloaded: Option<bool>,
     /// What clients need from that balancer; empty without one.
     pub client_settings: Option<Vec<ClientSetting>>,
+    /// What the requests of its member wait for in vain, if they do.
+    pub starved_of: Option<String>,
 }
 
 impl HeartbeatDoneTail {
@@ -254,6 +256,7 @@ impl HeartbeatDoneTail {
             shard_clock_lead_ms,
             is_overloaded,
             client_settings,
+            starved_of,
         } = self;
         let mut tail = Encoder::default();
         tail.push(levels.as_ref())?;
@@ -270,6 +273,7 @@ impl HeartbeatDoneTail {
         tail.push(shard_clock_lead_ms.as_ref())?;
         tail.push(is_overloaded.as_ref())?;
         tail.push(client_settings.as_ref())?;
+        tail.push(client_settings.as_ref().map(|_| starved_of))?;
         Ok(tail.bytes)
     }
 
@@ -292,6 +296,7 @@ impl HeartbeatDoneTail {
             shard_clock_lead_ms: parts.next(),
             is_overloaded: parts.next(),
             client_settings: parts.next(),
+            starved_of: parts.next().flatten(),
         }
     }
 }

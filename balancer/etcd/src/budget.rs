@@ -1,59 +1,39 @@
-//! Memory limit for large requests and responses, over all connections of a balancer.
+//! The memory of one call.
 
 use crate::status::Status;
-use shkv_net::memory::Pool;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use shkv_net::budget::{Budget, Charge, FREE_BYTES};
 
-/// Bytes that a call may always use. The number of calls bounds their sum.
-const SMALL_BYTES_MAX: usize = 64 << 10;
-
-/// The bytes that all reservations hold.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Budget(Arc<AtomicUsize>);
-
-impl Budget {
-    /// Returns an empty reservation.
-    pub(crate) fn reservation(&self) -> Reservation {
-        Reservation { budget: self.clone(), bytes: 0 }
-    }
-}
-
-/// The memory of one request or response. Dropping it releases the memory.
+/// The memory of one request or response, until this is dropped. Its first [`FREE_BYTES`] are not charged.
 #[derive(Debug)]
 pub(crate) struct Reservation {
-    budget: Budget,
+    charge: Charge,
     bytes: usize,
 }
 
 impl Reservation {
+    /// Returns an empty reservation.
+    pub(crate) fn new(budget: &Budget) -> Self {
+        Self { charge: budget.charge(), bytes: 0 }
+    }
+
     /// Returns the reserved bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Changes the reserved bytes, and fails if they grow beyond the budget.
+    /// Changes the reserved bytes, unless they would grow beyond the budget.
     pub(crate) fn resize(&mut self, bytes: usize) -> Result<(), Status> {
-        let (before, after) = (self.bytes.saturating_sub(SMALL_BYTES_MAX), bytes.saturating_sub(SMALL_BYTES_MAX));
-        self.bytes = bytes;
-        if after < before {
-            self.budget.0.fetch_sub(before - after, Ordering::Relaxed);
-        } else if after > before
-            && self.budget.0.fetch_add(after - before, Ordering::Relaxed) + after - before > Pool::Etcd.bytes()
-        {
-            return Err(if bytes > Pool::Etcd.bytes() / 2 {
-                Status::RESPONSE_TOO_LARGE
-            } else {
-                Status::TOO_MANY_REQUESTS
-            });
+        if !self.charge.try_set(bytes.saturating_sub(FREE_BYTES)) {
+            let is_too_large = bytes > self.charge.budget().limit() / 2;
+            return Err(if is_too_large { Status::RESPONSE_TOO_LARGE } else { Status::TOO_MANY_REQUESTS });
         }
+        self.bytes = bytes;
         Ok(())
     }
-}
 
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        let _ = self.resize(0); // shrinking cannot fail
+    /// Returns the charge.
+    pub(crate) fn into_charge(self) -> Charge {
+        self.charge
     }
 }
 
@@ -63,12 +43,13 @@ mod tests {
 
     #[test]
     fn small_calls_succeed_while_the_budget_is_used_up() {
-        let budget = Budget::default();
-        let mut large = budget.reservation();
-        assert_eq!(large.resize(2 * Pool::Etcd.bytes()), Err(Status::RESPONSE_TOO_LARGE));
-        assert_eq!(budget.reservation().resize(SMALL_BYTES_MAX), Ok(()));
-        assert_eq!(budget.reservation().resize(SMALL_BYTES_MAX + 1), Err(Status::TOO_MANY_REQUESTS));
+        let budget = Budget::new("test", 1 << 20);
+        let mut large = Reservation::new(&budget);
+        assert_eq!(large.resize(2 << 20), Err(Status::RESPONSE_TOO_LARGE));
+        assert_eq!(large.resize((1 << 20) + FREE_BYTES), Ok(()));
+        assert_eq!(Reservation::new(&budget).resize(FREE_BYTES), Ok(()));
+        assert_eq!(Reservation::new(&budget).resize(FREE_BYTES + 1), Err(Status::TOO_MANY_REQUESTS));
         drop(large);
-        assert_eq!(budget.reservation().resize(Pool::Etcd.bytes()), Ok(()));
+        assert_eq!(Reservation::new(&budget).resize(1 << 20), Ok(()));
     }
 }

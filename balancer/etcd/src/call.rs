@@ -21,6 +21,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tokio_util::sync::CancellationToken;
 
 /// Timeout of each request to the shard; the same as etcd's.
 const TIMEOUT: PeerTime = PeerTime::new(Duration::from_secs(7), 24);
@@ -42,6 +43,8 @@ pub(crate) struct Peer {
     /// Whether the client has shown valid credentials, or needs none.
     pub(crate) is_authenticated: AtomicBool,
     pub(crate) backlogs: Backlogs,
+    /// Cancelled to close the connection, when its client keeps memory that others need.
+    pub(crate) stalled: CancellationToken,
 }
 
 impl Peer {

@@ -4,9 +4,10 @@
 
 use crate::call::Peer;
 use crate::messages::{HealthCheckRequest, HealthCheckResponse};
+use crate::outbox::Outbox;
 use crate::server::Server;
 use crate::status::{Code, Status};
-use crate::transport::{Encoding, Outbox, Reply};
+use crate::transport::{Encoding, Reply};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE};
 use hyper::{HeaderMap, Response};
 use shkv_net::access::{AUTHORIZATION_SCHEMES, token_in_authorization};
@@ -64,7 +65,7 @@ pub(crate) fn metrics(peer: &Peer, headers: &HeaderMap) -> Result<Response<Reply
         return Ok(response);
     }
     let text = peer.server.store.balancer().metrics().map_err(|error| Status::own(Code::Unknown, error))?;
-    let mut response = Response::new(Reply::Whole { data: Some(text.into()), trailers: None });
+    let mut response = Response::new(Reply::Whole { data: Some(text.into_bytes().into()), trailers: None });
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(METRICS_TYPE));
     Ok(response)
 }

@@ -6,8 +6,9 @@ use crate::messages::{
     HeaderOnly, LeaseGrantRequest, LeaseId, LeaseLeasesResponse, LeaseResponse, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 };
+use crate::outbox::Outbox;
 use crate::status::Status;
-use crate::transport::{Inbox, Outbox};
+use crate::transport::Inbox;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
@@ -43,8 +44,7 @@ pub(crate) async fn check_keys(call: &Call, id: i64) -> Result<(), Status> {
     if call.check(Keys::ALL, true).is_ok() {
         return Ok(());
     }
-    let lease =
-        read(call, LeaseTimeToLiveRequest { id, keys: true }, &mut call.shard.server.budget.reservation()).await?;
+    let lease = read(call, LeaseTimeToLiveRequest { id, keys: true }, &mut call.shard.server.reservation()).await?;
     lease.keys.iter().try_for_each(|key| call.check(Keys::one(key), true))
 }
 

@@ -16,6 +16,8 @@ mod locks;
 mod maintenance;
 mod members;
 mod messages;
+mod outbox;
+mod payload;
 mod range;
 mod routes;
 mod server;

@@ -10,7 +10,8 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use shkv_net::admission;
-use shkv_net::platform::net::{TcpListener, TcpStream, is_remote, local_addr};
+use shkv_net::budget::FREE_BYTES;
+use shkv_net::platform::net::{TcpListener, TcpStream, is_remote, limit_unsent_bytes, local_addr};
 use shkv_net::task::boxed;
 use shkv_net::tls::{Stream, WebClient};
 use shkv_proto::message::Role;
@@ -63,6 +64,7 @@ async fn serve_connection(
     let process = server.store.process().clone();
     let stop = process.stop.child_token(); // a separate token is not contended
     let _ = stream.set_nodelay(true); // without it small responses are delayed, but still correct
+    limit_unsent_bytes(&stream);
     let is_remote = is_remote(&stream);
     let reached = local_addr(&stream);
     let dismissed = server.store.balancer().directory().get().dismissed.child_token();
@@ -80,11 +82,22 @@ async fn serve_connection(
     let is_authenticated = AtomicBool::new(is_open || client.certificate.is_some());
     let backlogs = Backlogs::default();
     let stream = TolerantStream::new(stream, backlogs.clone());
-    let peer = Arc::new(Peer { server, keyspace, client, is_remote, reached, is_exposed, is_authenticated, backlogs });
+    let peer = Arc::new(Peer {
+        server,
+        keyspace,
+        client,
+        is_remote,
+        reached,
+        is_exposed,
+        is_authenticated,
+        backlogs,
+        stalled: CancellationToken::new(),
+    });
 
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().header_read_timeout(None).auto_date_header(false);
-    builder.http1().writev(true); // over TLS hyper would copy a body into its buffer, which releases the body's reservation
+    builder.http1().max_buf_size(FREE_BYTES); // the small messages that a client which does not read can hold
+    builder.http1().writev(true); // over TLS hyper would copy a body into its buffer, which releases the body's charge
     let mut http2 = builder.http2();
     http2.timer(TokioTimer::new()).keep_alive_interval(PING_EVERY).auto_date_header(false);
     http2.max_concurrent_streams(CALLS_MAX).initial_connection_window_size(CONNECTION_WINDOW_BYTES);
@@ -110,6 +123,7 @@ async fn serve_connection(
             connection.await
         }
         () = dismissed.cancelled() => Err("the balancer is cut off".into()), // watches and leases move to another member
+        () = peer.stalled.cancelled() => Err("the client does not read, and others need the memory".into()),
         () = unauthenticated => Err("the client has not authenticated in time".into()),
     }
 }

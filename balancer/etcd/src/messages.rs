@@ -38,7 +38,7 @@ macro_rules! messages {
         $name:ident { $($tag:tt $field:ident $(as $json:literal)?: $type:ty = [$($kind:tt)*] $(in $names:ident)?,)* }
     )*) => {$(
         $(#[$doc])*
-        #[derive(Clone, PartialEq, prost::Message)]
+        #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, prost::Message)]
         pub(crate) struct $name {
             $(#[prost($($kind)*, tag = $tag)] pub(crate) $field: $type,)*
         }

@@ -2,8 +2,9 @@
 
 use crate::call::{Call, Peer};
 use crate::messages::{Empty, LeaderRequest, Message, ResignRequest};
+use crate::outbox::Outbox;
 use crate::status::{Code, Status};
-use crate::transport::{Encoding, Inbox, Outbox, Reply};
+use crate::transport::{Encoding, Inbox, Reply};
 use crate::{health, leases, locks, maintenance, members, range, txn, watch};
 use futures_util::TryFutureExt;
 use hyper::body::Incoming;
@@ -106,8 +107,7 @@ pub(crate) async fn answer(peer: &Peer, request: Request<Incoming>) -> Result<Re
         return Ok(response);
     }
     let encoding = Encoding::of(&head.headers);
-    let inbox =
-        Inbox::new(&head.headers, body, peer.backlogs.progress_of(&head.headers), peer.server.budget.reservation());
+    let inbox = Inbox::new(&head.headers, body, peer.backlogs.progress_of(&head.headers), peer.server.reservation());
     match dispatch(peer, &head, encoding, inbox).await {
         // Clients of the gateway change the member when they lose their connection, but not after a refusal.
         Err(status) if encoding == Encoding::Gateway && members::is_dismissal(&status) => Err(status),
@@ -138,7 +138,7 @@ async fn dispatch(peer: &Peer, head: &Parts, encoding: Encoding, mut inbox: Inbo
     if matches!(method, Method::Range | Method::Txn | Method::Put | Method::DeleteRange) {
         peer.server.store.process().flow_control.pace().await;
     }
-    let mut memory = peer.server.budget.reservation();
+    let mut memory = peer.server.reservation();
     let call = Call::start(peer, &head.headers).await?;
     if method != Method::MemberList {
         members::check_not_cut_off(&peer.server, &call, &head.headers)?;
@@ -147,7 +147,7 @@ async fn dispatch(peer: &Peer, head: &Parts, encoding: Encoding, mut inbox: Inbo
     macro_rules! respond {
         ($result:expr) => {{
             let response = $result.await?;
-            encoding.respond(&response, memory)
+            encoding.respond(&response, memory, &peer.stalled)
         }};
     }
     macro_rules! respond_for_lock {
@@ -218,18 +218,18 @@ async fn dispatch_without_keyspace(
         check_connection(peer, head)?;
     }
     let path = head.uri.path();
-    let memory = peer.server.budget.reservation();
+    let memory = peer.server.reservation();
     match method {
         Some(OpenMethod::Authenticate) => {
-            Ok(encoding.respond(&maintenance::authenticate(peer, inbox.only_small().await?)?, memory))
+            Ok(encoding.respond(&maintenance::authenticate(peer, inbox.only_small().await?)?, memory, &peer.stalled))
         }
         Some(OpenMethod::AuthStatus) => {
             inbox.only_small::<Empty>().await?;
-            Ok(encoding.respond(&maintenance::auth_status(peer), memory))
+            Ok(encoding.respond(&maintenance::auth_status(peer), memory, &peer.stalled))
         }
         Some(OpenMethod::Snapshot) => Err(Status::NO_SNAPSHOTS),
         Some(OpenMethod::HealthCheck) if is_probe => {
-            Ok(encoding.respond(&health::check(&peer.server, &inbox.only_small().await?)?, memory))
+            Ok(encoding.respond(&health::check(&peer.server, &inbox.only_small().await?)?, memory, &peer.stalled))
         }
         Some(OpenMethod::HealthWatch) if is_probe => {
             let request = inbox.only_small().await?;
@@ -262,7 +262,7 @@ fn stream<F>(peer: &Peer, encoding: Encoding, run: impl FnOnce(Outbox) -> F) -> 
 where
     F: Future<Output = (Result<(), Status>, Outbox)> + Send + 'static,
 {
-    let (outbox, response) = encoding.stream();
+    let (outbox, response) = encoding.stream(&peer.server.budget, &peer.stalled);
     let running = run(outbox);
     peer.server.store.process().tasks.spawn(boxed(async move {
         let (result, outbox) = running.await;

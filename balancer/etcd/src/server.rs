@@ -1,10 +1,13 @@
 //! The state that the etcd listeners of a balancer share, and their configuration.
 
-use crate::budget::Budget;
+use crate::budget::Reservation;
+use crate::outbox::EventEncodings;
 use crate::range::Counts;
 use crate::watch::Feeds;
 use parking_lot::Mutex;
 use shkv_client::store::Store;
+use shkv_net::budget::Budget;
+use shkv_net::memory::Pool;
 use shkv_net::tls::WebTls;
 use shkv_proto::KeyspaceId;
 use std::collections::BTreeMap;
@@ -48,6 +51,7 @@ pub struct Server {
     pub(crate) member_id: u64,
     pub(crate) tls: Option<Arc<WebTls>>,
     pub(crate) budget: Budget,
+    pub(crate) event_encodings: EventEncodings,
     pub(crate) counts: Counts,
     pub(crate) feeds: Feeds,
     /// The highest revision of each keyspace in any response; `None` unless serializable reads are local.
@@ -61,16 +65,23 @@ impl Server {
     #[must_use]
     pub fn new(store: Store, tls: Option<Arc<WebTls>>, has_local_reads: bool) -> Arc<Self> {
         let member_id = crate::members::member_id(&store.balancer().directory().get().own);
+        let budget = Pool::Etcd.new_budget();
         Arc::new(Self {
             store,
             member_id,
             tls,
-            budget: Budget::default(),
+            event_encodings: EventEncodings::new(budget.clone()),
+            budget,
             counts: Counts::default(),
             feeds: Feeds::default(),
             seen_revisions: has_local_reads.then(Mutex::default),
             candidates: Arc::new(Semaphore::new(CANDIDATES_MAX)),
         })
+    }
+
+    /// Returns an empty reservation of memory.
+    pub(crate) fn reservation(&self) -> Reservation {
+        Reservation::new(&self.budget)
     }
 
     /// Records that a client may see this revision, so that no later local read returns an earlier one.

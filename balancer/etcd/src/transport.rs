@@ -3,6 +3,7 @@
 use crate::budget::Reservation;
 use crate::http2::BodyProgress;
 use crate::messages::Message;
+use crate::payload::Payload;
 use crate::status::{Code, Status};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use flate2::bufread::MultiGzDecoder;
@@ -28,11 +29,9 @@ const STREAM_REQUEST_BYTES_MAX: usize = 64 << 10;
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(30);
 /// Length of a flag for compression and the length of the message, which precede each message in gRPC.
 pub(crate) const PREFIX_BYTES: usize = 5;
-/// Number of messages that wait for a client that does not read.
-const QUEUED_MAX: usize = 2;
 
 /// The form of a call's messages and errors.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Encoding {
     Grpc,
     Gateway,
@@ -60,19 +59,12 @@ impl Encoding {
         frame
     }
 
-    fn response(self, status: StatusCode, body: Reply) -> Response<Reply> {
+    pub(crate) fn response(self, status: StatusCode, body: Reply) -> Response<Reply> {
         let mut response = Response::new(body);
         *response.status_mut() = status;
         let content_type = if self == Self::Grpc { "application/grpc" } else { "application/json" };
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
         response
-    }
-
-    /// Returns the response with one message. `reservation` is held until it is sent.
-    pub(crate) fn respond(self, message: &impl Message, reservation: Reservation) -> Response<Reply> {
-        let data = Bytes::from_owner(Reserved { bytes: self.encode(message, false), _reservation: reservation });
-        let trailers = (self == Self::Grpc).then(|| grpc_status(&Ok(())));
-        self.response(StatusCode::OK, Reply::Whole { data: Some(data), trailers })
     }
 
     /// Returns the response of a call that has failed.
@@ -85,21 +77,16 @@ impl Encoding {
         response.headers_mut().extend(grpc_status(&Err(status)));
         response
     }
-
-    /// Returns a response with a stream of messages.
-    pub(crate) fn stream(self) -> (Outbox, Response<Reply>) {
-        let (sender, receiver) = mpsc::channel(QUEUED_MAX);
-        (Outbox { encoding: self, sender }, self.response(StatusCode::OK, Reply::Stream(receiver)))
-    }
 }
 
 /// Returns a response with a JSON body.
 pub(crate) fn json_response(status: StatusCode, body: &Value) -> Response<Reply> {
-    Encoding::Gateway.response(status, Reply::Whole { data: Some(body.to_string().into()), trailers: None })
+    Encoding::Gateway
+        .response(status, Reply::Whole { data: Some(body.to_string().into_bytes().into()), trailers: None })
 }
 
 /// Returns the headers with which gRPC ends a call.
-fn grpc_status(result: &Result<(), Status>) -> HeaderMap {
+pub(crate) fn grpc_status(result: &Result<(), Status>) -> HeaderMap {
     let mut headers = HeaderMap::new();
     let Err(status) = result else {
         headers.insert(HeaderName::from_static("grpc-status"), HeaderValue::from_static("0"));
@@ -112,29 +99,17 @@ fn grpc_status(result: &Result<(), Status>) -> HeaderMap {
     headers
 }
 
-/// An encoded response with its share of the memory budget.
-struct Reserved {
-    bytes: Vec<u8>,
-    _reservation: Reservation,
-}
-
-impl AsRef<[u8]> for Reserved {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
 /// The body of a response.
 pub(crate) enum Reply {
-    Whole { data: Option<Bytes>, trailers: Option<HeaderMap> },
-    Stream(mpsc::Receiver<Frame<Bytes>>),
+    Whole { data: Option<Payload>, trailers: Option<HeaderMap> },
+    Stream(mpsc::Receiver<Frame<Payload>>),
 }
 
 impl Body for Reply {
-    type Data = Bytes;
+    type Data = Payload;
     type Error = Infallible;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Payload>, Infallible>>> {
         let frame = match self.get_mut() {
             Self::Whole { data, trailers } => {
                 Poll::Ready(data.take().map(Frame::data).or_else(|| trailers.take().map(Frame::trailers)))
@@ -150,43 +125,9 @@ impl Body for Reply {
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Self::Whole { data: Some(data), trailers: None } => SizeHint::with_exact(data.len() as u64),
+            Self::Whole { data: Some(data), trailers: None } => SizeHint::with_exact(data.remaining() as u64),
             Self::Whole { .. } | Self::Stream(_) => SizeHint::default(),
         }
-    }
-}
-
-/// Sends the messages of a streamed response.
-pub(crate) struct Outbox {
-    encoding: Encoding,
-    sender: mpsc::Sender<Frame<Bytes>>,
-}
-
-impl Outbox {
-    /// Queues a message. Waits while the client does not read, and fails if it has ended the call.
-    pub(crate) async fn send(&self, message: impl Message) -> Result<(), Status> {
-        let frame = Frame::data(self.encoding.encode(&message, true).into());
-        drop(message);
-        self.sender.send(frame).await.map_err(|_| Status::STOPPED)
-    }
-
-    /// Waits until the client has ended the call.
-    pub(crate) async fn closed(&self) {
-        self.sender.closed().await;
-    }
-
-    /// Ends the response.
-    pub(crate) async fn finish(self, result: Result<(), Status>) {
-        let frame = match (self.encoding, result) {
-            (Encoding::Grpc, result) => Frame::trailers(grpc_status(&result)),
-            (Encoding::Gateway, Ok(())) => return,
-            (Encoding::Gateway, Err(Status { code, text })) => {
-                let (http_code, http_status) = (code.http().as_u16(), code.http().canonical_reason());
-                let error = json!({ "grpc_code": code as u8, "http_code": http_code, "message": text, "http_status": http_status });
-                Frame::data(format!("{}\n", json!({ "error": error })).into())
-            }
-        };
-        let _ = self.sender.send(frame).await; // fails if the client has ended the call
     }
 }
 

@@ -14,30 +14,30 @@ pub mod txn_ops;
 
 use api::idempotency::{self, RecentSwaps, RunningKeys};
 use axum::extract::Request;
+use bytes::Bytes;
 pub use compat::causal::members::CausalMember;
 use compat::database::catalog_reads::CatalogReads;
 use compat::load_balancer::pool::Pool;
-use serve::body_budget::BodyBudget;
 use serve::cross_origin::OriginGuard;
 pub use serve::cross_origin::WebAccess;
 use serve::extract::idempotency_key;
 use serve::listen::Endpoint;
-use serve::middleware::ConnectionLimit;
 pub use serve::middleware::HttpService;
 use serve::node_listeners::{self, NodeListeners};
 pub(crate) use serve::response_budget::ResponseBudget;
 use serve::route::{Access, ResponseFuture, Route};
 use serve::table::TABLE;
 use shkv_client::store::Store;
-use shkv_net::memory;
+use shkv_net::budget::Budget;
 use shkv_net::platform::net::TcpListener;
+use shkv_net::shared_encodings::SharedEncodings;
 use shkv_net::task::boxed;
 use shkv_net::tls::WebTls;
+use shkv_net::{member, memory};
 use std::net::SocketAddr;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -73,7 +73,7 @@ pub enum SetShape {
 /// Limits and timeouts of an HTTP listener.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HttpLimits {
-    /// Maximum number of open connections. Further ones wait to be accepted.
+    /// Maximum number of open connections. Further ones wait to be accepted. Watches may take four fifths.
     pub connections: usize,
     /// Timeout for receiving the head of a request.
     pub head: Duration,
@@ -83,21 +83,22 @@ pub struct HttpLimits {
     pub body: Duration,
     /// Timeout for a client that does not read its response.
     pub answer: Duration,
-    /// Memory for large responses that clients have not read yet, over all connections of the process.
-    pub answers_bytes_max: usize,
+    /// Memory for large responses that clients have not read yet, over all connections of the process; `None` for
+    /// the member's pool.
+    pub answers_bytes_max: Option<usize>,
 }
 
 impl Default for HttpLimits {
     fn default() -> Self {
         Self {
-            connections: 4_096,
+            connections: 5_120,
             head: Duration::from_secs(30),
             // Must exceed the keep-alive timeout of load balancers, or they send requests on connections that are being closed. Google's
             // is fixed at 600 s; the default of AWS and nginx is 60 s.
             idle: Duration::from_secs(620),
             body: Duration::from_secs(60),
             answer: Duration::from_secs(60),
-            answers_bytes_max: memory::Pool::HttpResponses.bytes() / 5 * 4, // the rest is the reserve for writes
+            answers_bytes_max: None,
         }
     }
 }
@@ -140,9 +141,13 @@ pub struct Parts {
     /// The swaps that may have moved the records of idempotency keys.
     pub(crate) recent_swaps: Arc<RecentSwaps>,
     /// Memory budget for request bodies.
-    pub(crate) body_budget: BodyBudget,
-    /// Free memory for parsed request bodies, in KiB.
-    pub(crate) parsed_body_permits: Arc<Semaphore>,
+    pub(crate) body_budget: Budget,
+    /// The same as parsed JSON.
+    pub(crate) json_budget: Budget,
+    /// The number of watches. They never end, so they must leave connections to other requests.
+    pub(crate) watches: Budget,
+    /// The large values that watches are sending, as fields of JSON.
+    pub(crate) watched_values: SharedEncodings<Bytes>,
     /// Memory budget for responses that clients have not read yet.
     pub(crate) response_budget: ResponseBudget,
     /// TLS settings for the listeners of nodes; `None` if they serve plain HTTP.
@@ -182,7 +187,8 @@ impl HttpServer {
         tasks: &TaskTracker,
         (stop, kill): (CancellationToken, CancellationToken),
     ) -> Self {
-        let response_budget = ResponseBudget::new(config.limits.answers_bytes_max);
+        let pool_bytes = memory::Pool::HttpResponses.bytes() / 5 * 4; // the rest is the reserve for writes
+        let response_budget = ResponseBudget::new(config.limits.answers_bytes_max.unwrap_or(pool_bytes));
         let endpoint = Endpoint::new(config.limits, response_budget.clone(), config.tls.clone());
         let addr = listener.as_ref().map(|(_, addr)| *addr);
         if let Some((listener, _)) = listener {
@@ -207,8 +213,10 @@ impl HttpServer {
             node_listeners: Arc::default(),
             running_keys: Arc::default(),
             recent_swaps: Arc::default(),
-            body_budget: BodyBudget::new(memory::Pool::HttpBodies.bytes()),
-            parsed_body_permits: Arc::new(Semaphore::new(memory::Pool::HttpJson.bytes() >> 10)),
+            body_budget: memory::Pool::HttpBodies.new_budget(),
+            json_budget: memory::Pool::HttpJson.new_budget(),
+            watches: member::new_budget("HTTP watches", self.config.limits.connections * 4 / 5),
+            watched_values: SharedEncodings::new(self.response_budget.budget().clone()),
             response_budget: self.response_budget,
             tls: self.config.tls,
         }));
@@ -245,15 +253,12 @@ impl Front {
     #[must_use]
     pub fn service(&self, node: Option<&str>) -> HttpService {
         let front = node.map_or_else(|| self.clone(), |node| self.at(node));
-        let free = Arc::new(Semaphore::new(front.limits.connections));
-        router(front, free)
+        router(front, Budget::new("HTTP connections", self.limits.connections))
     }
 }
 
-/// Returns the service with all routes and their middleware. `free` has a permit for each connection that can still be
-/// opened.
-fn router(front: Front, free: Arc<Semaphore>) -> HttpService {
-    let connection_limit = ConnectionLimit { free, connections_max: front.limits.connections };
+/// Returns the service with all routes and their middleware, for a listener with these connections.
+fn router(front: Front, connections: Budget) -> HttpService {
     let keyring = front.store.process().keyring.clone();
     let is_open = keyring.as_ref().is_none_or(|keyring| keyring.is_also_open());
     let origin_guard = OriginGuard::new(front.web_access.clone(), is_open);
@@ -278,7 +283,7 @@ fn router(front: Front, free: Arc<Semaphore>) -> HttpService {
             handle(&route, request, front).await
         })
     });
-    HttpService::new(&TABLE, dispatch, connection_limit, origin_guard, keyring, response_budget)
+    HttpService::new(&TABLE, dispatch, connections, origin_guard, keyring, response_budget)
 }
 
 fn handle(route: &Route, request: Request, front: Front) -> ResponseFuture {

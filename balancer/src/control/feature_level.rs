@@ -18,8 +18,8 @@ use tokio::time::Instant;
 
 /// How long all members must have supported a level before the cluster adopts it.
 const STABLE_TIME: Duration = Duration::from_secs(10);
-/// Replaces [`STABLE_TIME`] in a simulation, so that the level can rise while a short workload runs.
-const STABLE_TIME_SIMULATED: Duration = Duration::from_secs(2);
+/// Replaces [`STABLE_TIME`] with tiny steps, so that the level can rise while a short workload runs.
+const TINY_STABLE_TIME: Duration = Duration::from_secs(2);
 /// Longest time between two checks for which support of a level counts as uninterrupted.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
@@ -83,7 +83,7 @@ impl LevelRaise {
             ..continued.unwrap_or(StableLevel { level: supported.level, since: now, last_checked: now })
         };
         self.0 = Some(stable);
-        if now - stable.since >= if platform::is_simulated() { STABLE_TIME_SIMULATED } else { STABLE_TIME } {
+        if now - stable.since >= shkv_net::member::limits().steps.select(STABLE_TIME, TINY_STABLE_TIME) {
             state.level.level = supported.level;
             state.note(
                 unix_s,

@@ -32,7 +32,7 @@ const NAMES_SHOWN: usize = 5;
 type Check = fn(&Evidence<'_>) -> Vec<String>;
 
 /// The kinds of problems with their checks, the most severe first. Programs rely on the names.
-const CHECKS: [(&str, Check); 19] = [
+const CHECKS: [(&str, Check); 20] = [
     ("foreign", foreign_clusters),
     ("closed", closed_keyspaces),
     ("no_balancer", no_balancer),
@@ -40,6 +40,7 @@ const CHECKS: [(&str, Check); 19] = [
     ("no_majority", copies::without_majority),
     ("no_leader", copies::without_leader),
     ("disk_full", nodes::full_disks),
+    ("starved", |evidence| evidence.starvations.clone()),
     ("reset", copies::reset_nodes),
     ("link", nodes::broken_links),
     ("disk_slow", nodes::slow_disks),
@@ -87,6 +88,7 @@ pub struct Evidence<'a> {
     postponed_splits: Vec<KeyspaceId>,
     bottleneck: Option<String>,
     overload: Option<String>,
+    starvations: Vec<String>,
     clients: ClientEvidence,
     shard_clock_lead_ms: u64,
 }
@@ -109,6 +111,7 @@ impl<'a> Evidence<'a> {
             postponed_splits: vec![],
             bottleneck: None,
             overload: None,
+            starvations: vec![],
             clients: ClientEvidence::default(),
             shard_clock_lead_ms: 0,
         }
@@ -156,6 +159,19 @@ impl<'a> Evidence<'a> {
     pub(crate) fn with_overload(self, members: Vec<NodeId>, own: Option<&str>) -> Self {
         let names = self.names(members).or(own.map(|addr| format!("the balancer at {addr}")));
         Self { overload: names.map(|names| format!("overloaded, so that requests wait to start: {names}")), ..self }
+    }
+
+    /// Adds the members whose requests wait in vain, and this balancer if its own do, each with what they wait for.
+    pub(crate) fn with_starvation(self, members: Vec<(NodeId, String)>, own: Option<(&str, &str)>) -> Self {
+        let own = own.filter(|(_, own)| members.iter().all(|(_, budget)| budget != own)); // its node may have reported it
+        let own = own.map(|(addr, budget)| (format!("the balancer at {addr}"), budget.to_owned()));
+        let all = members.into_iter().map(|(node, budget)| (self.name(node), budget)).chain(own);
+        let describe = |(name, budget)| {
+            format!(
+                "requests at {name} wait for {budget}, and none has been served for seconds: look for slow or idle clients"
+            )
+        };
+        Self { starvations: all.map(describe).collect(), ..self }
     }
 
     /// Adds how far the latest shard clock is ahead of the time of day.

@@ -17,8 +17,9 @@ use shkv_proto::message::LATENCY_BOUNDS_US;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 /// Interval at which a write is retried while the disk is full.
 const NO_SPACE_RETRY: Duration = Duration::from_millis(500);
@@ -190,14 +191,13 @@ impl Queue {
 
     /// Writes and syncs a batch, and records the latency.
     fn write(&self, log: &Log, records: &mut RecordBatch) -> Result<(), LogError> {
-        let began = Instant::now();
+        let began = Instant::now(); // the system's clock would make the runs of a simulated seed differ
         let written = log.write(records);
         match &written {
             Ok(()) => {
                 self.no_space.store(false, Ordering::Relaxed);
                 self.syncs.fetch_add(1, Ordering::Relaxed);
-                // Simulated time does not advance during the write, and real time would make runs of one seed differ.
-                let us = if platform::is_simulated() { 0 } else { began.elapsed().as_micros() as u64 };
+                let us = began.elapsed().as_micros() as u64;
                 let bucket = LATENCY_BOUNDS_US.iter().position(|bound| us <= *bound).unwrap_or(LATENCY_BOUNDS_US.len());
                 self.latency_counts[bucket].fetch_add(1, Ordering::Relaxed);
                 self.latency_sum_us.fetch_add(us, Ordering::Relaxed);

@@ -15,7 +15,6 @@ use crate::shared::Shared;
 use crate::testing::faults::{Bug, planted};
 use crate::thread_timer::ThreadTimer;
 use bytes::Bytes;
-use shkv_net::platform;
 use shkv_proto::SnapshotId;
 use shkv_proto::map::Part;
 use shkv_proto::message::{CopiedRow, CopyProgress, Failure, FetchRowsDone, ListChangedDone, NEVER, RefusalCode, Scan};
@@ -28,11 +27,11 @@ const STEP: PageLimits = PageLimits { rows: 2_048, bytes: 256 << 10 };
 const STEPS_MAX: usize = 32;
 /// Number of a shard's readers that get that many steps. More readers divide them.
 const FULL_PAGES_MAX: usize = 2;
-/// Limits of a page in a simulation, where shards have few rows.
-const SIMULATED_PAGE: PageLimits = PageLimits { rows: 16, bytes: 16 << 10 };
-/// Size of a list of changed keys, and that size in a simulation.
+/// Limits of a page with tiny steps.
+const TINY_PAGE: PageLimits = PageLimits { rows: 16, bytes: 16 << 10 };
+/// Size of a list of changed keys, and that size with tiny steps.
 const KEYS_BYTES: usize = 1 << 20;
-const SIMULATED_KEYS_BYTES: usize = 4 << 10;
+const TINY_KEYS_BYTES: usize = 4 << 10;
 /// Approximate bytes of a [`CopiedRow`] without its key.
 const ROW_OVERHEAD_BYTES: usize = 16;
 
@@ -67,7 +66,7 @@ impl CopyPurpose {
 
 /// Returns the limits of a page of about this size.
 pub fn page_limits(bytes: usize) -> PageLimits {
-    if platform::is_simulated() { SIMULATED_PAGE } else { PageLimits { rows: usize::MAX, bytes } }
+    shkv_net::member::limits().steps.select(PageLimits { rows: usize::MAX, bytes }, TINY_PAGE)
 }
 
 /// A page while it is read. Its methods may block on the disk.
@@ -231,7 +230,7 @@ pub fn changed_keys(
     index.take_if(|_| planted(Bug::ChangedKeysNotKept));
     let index = index.get_or_insert_with(|| Box::new(ChangedKeys::new(revision, shared.copies.key_memory.clone())));
     index.acknowledge(reader, after.unwrap_or(0), shared.clock.now());
-    let bytes_max = if platform::is_simulated() { SIMULATED_KEYS_BYTES } else { KEYS_BYTES };
+    let bytes_max = shkv_net::member::limits().steps.select(KEYS_BYTES, TINY_KEYS_BYTES);
     let read = index.read(after.unwrap_or(revision), &view.history, bytes_max);
     let (keys, are_all) = read.ok_or_else(|| changes_lost(replica_view))?;
     // The shard's revision can be higher than the revision of its last change.

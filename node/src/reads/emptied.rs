@@ -9,14 +9,13 @@ use crate::rows::marks::Mark;
 use crate::rows::page::PageLimits;
 use crate::rows::past::PageAt;
 use bytes::Bytes;
-use shkv_net::platform;
 use shkv_proto::message::{ChangeHead, Changes, EMPTYING_REVISIONS, Failure, NEVER, RefusalCode, Scan};
 use shkv_proto::reserved::KEPT_BY_EMPTYING;
 
 /// Limits of the keys in a step. [`ReplicaView::row_numbers`] has one key for each step.
 const STEP: PageLimits = PageLimits { rows: 4_096, bytes: 256 << 10 };
-/// These limits in a simulation, where shards have few rows.
-const SIMULATED_STEP: PageLimits = PageLimits { rows: 3, ..STEP };
+/// These limits with tiny steps.
+const TINY_STEP: PageLimits = PageLimits { rows: 3, ..STEP };
 /// Limit of the values that a step reads, because they are stored with the keys.
 const STEP_VALUE_BYTES: usize = 8 << 20;
 
@@ -47,7 +46,7 @@ pub fn deletions(
         let usable = numbers.partition_point(|(key, rows)| last.revision + rows <= after || *key <= request.start);
         numbers[..usable].last().cloned().unwrap_or_default()
     };
-    let limits = if platform::is_simulated() { SIMULATED_STEP } else { STEP };
+    let limits = shkv_net::member::limits().steps.select(STEP, TINY_STEP);
     let Step { rows, next } = Step::read(replica_view, Scan::range(request.keyspace, start, None), limits)?;
     let counted = rows_before + rows.len() as u64;
     if counted > EMPTYING_REVISIONS {

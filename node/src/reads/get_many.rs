@@ -11,7 +11,6 @@ use crate::shared::Shared;
 #[cfg(debug_assertions)]
 use crate::testing::faults;
 use shkv_net::outbox::TAIL_COPY_BYTES_MAX;
-use shkv_net::platform;
 use shkv_proto::Frame;
 use shkv_proto::codec;
 use shkv_proto::message::{Consistency, Failure, GetMany, GetManyDone, GetManyRow};
@@ -39,7 +38,6 @@ pub(super) fn is_worth_loading(shared: &Shared, frame: &Frame, done: &GetManyDon
     let has_lease = |it: Arc<ReplicaView>| is_consistent(shared, &it, Consistency::Linearizable, it.term(), 0);
     done.rows.iter().filter(|row| **row == GetManyRow::Skipped).count() > 1
         && !has_large_rows()
-        && !platform::is_simulated()
         && shared.replica_view(frame.header.shard).is_some_and(has_lease)
 }
 

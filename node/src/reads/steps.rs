@@ -6,22 +6,17 @@ use crate::rows::store::{StoreError, lower_prediction, predict_read_bytes, predi
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
 use crate::testing::faults;
-use shkv_net::memory::Pool;
-use shkv_net::platform;
+use shkv_net::budget::Charge;
+use shkv_net::member;
 use shkv_proto::message::{Failure, RefusalCode};
-use std::sync::LazyLock;
 use std::time::Duration;
-use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
+use tokio::sync::oneshot;
 
 /// Maximum number of keys in a request: writes to the shard wait while they are looked up.
 const KEYS_MAX: usize = 1_000;
 /// Maximum time that a read waits for memory. Without it, the node would read large rows for minutes after their
 /// requests have timed out.
 const MEMORY_WAIT_MAX: Duration = Duration::from_secs(5);
-
-/// Memory for the results of blocking reads until their tasks have taken them, in KiB, for all nodes of the process. It is as large
-/// as the pool that the results enter next.
-static READ_MEMORY: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(Pool::Responses.bytes() >> 10));
 
 /// Runs a read on a thread that may block on the disk, once there is memory for its result.
 ///
@@ -31,10 +26,7 @@ static READ_MEMORY: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(Pool::
 pub async fn read_blocking<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, Failure> {
-    let memory = match platform::is_simulated() {
-        true => None, // simulated processes must not affect each other
-        false => Some(reserve(&READ_MEMORY, predict_read_bytes()).await?),
-    };
+    let memory = reserve(predict_read_bytes()).await?;
     lower_prediction();
     let read = readers::blocking(read).await;
     drop(memory);
@@ -50,11 +42,8 @@ pub async fn read_blocking<T: Send + 'static>(
 pub async fn read_row_blocking<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, Failure> {
-    if platform::is_simulated() {
-        return read_blocking(read).await;
-    }
     let reserved_bytes = predict_row_bytes();
-    let memory = reserve(&READ_MEMORY, reserved_bytes).await?;
+    let memory = reserve(reserved_bytes).await?;
     let (sender, receiver) = oneshot::channel();
     readers::submit(move || {
         // The reads before it may have found much larger rows.
@@ -68,20 +57,19 @@ pub async fn read_row_blocking<T: Send + 'static>(
     });
     let result = receiver.await.map_err(|_| Failure::unknown("the read of a row has panicked"))?;
     drop(memory);
+    #[cfg(debug_assertions)]
+    faults::delay_read().await;
     match result {
         Ok(row) => row.map_err(|error| read_failed(&error)),
         Err(read) => read_blocking(read).await,
     }
 }
 
-async fn reserve(memory: &Semaphore, bytes: usize) -> Result<SemaphorePermit<'_>, Failure> {
-    let kib = (bytes.min(Pool::Responses.bytes()) >> 10) as u32;
-    match tokio::time::timeout(MEMORY_WAIT_MAX, memory.acquire_many(kib)).await {
-        Ok(Ok(permit)) => Ok(permit),
-        Ok(Err(_)) | Err(_) => {
-            Err(Failure::Busy { retry_after_ms: 100, text: "too many reads wait for the node's disk".into() })
-        }
-    }
+/// Waits for the memory of a read's result, which stays charged until the caller's task has taken it.
+async fn reserve(bytes: usize) -> Result<Charge, Failure> {
+    let budget = member::with(|member| member.disk_reads.clone());
+    let busy = |_| Failure::Busy { retry_after_ms: 100, text: "too many reads wait for the node's disk".into() };
+    tokio::time::timeout(MEMORY_WAIT_MAX, budget.acquire(bytes)).await.map_err(busy)
 }
 
 /// Waits until the replica has confirmed that it leads, and has applied every write that was acknowledged before this call
@@ -103,18 +91,4 @@ pub(super) fn check_count(keys: usize) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::refusal(RefusalCode::BatchLimits, format!("{keys} keys; 1 to {KEYS_MAX} can be read in one request")))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn read_is_refused_if_it_gets_no_memory_in_time() {
-        let memory = Semaphore::new(1 << 10);
-        let first = reserve(&memory, 1 << 20).await.unwrap();
-        assert!(matches!(reserve(&memory, 1 << 20).await, Err(Failure::Busy { .. })));
-        drop(first);
-        assert!(reserve(&memory, 1 << 20).await.is_ok());
-    }
 }

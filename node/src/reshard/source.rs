@@ -21,7 +21,6 @@ use crate::targets::ReshardTargets;
 use crate::testing::faults::{Bug, has_lost_history, planted};
 use crate::txn::call;
 use bytes::Bytes;
-use shkv_net::platform;
 use shkv_proto::ShardId;
 use shkv_proto::codec;
 use shkv_proto::hashing::key_hash;
@@ -33,8 +32,8 @@ use tokio::time::{Instant, timeout_at};
 
 /// Size of the changes in a page, and of its further rows.
 const PAGE_BYTES: usize = 1 << 20;
-/// Limits in a simulation once the target has requested to close the source: lower, so that the last changes take several pages.
-const SIMULATED_LAST_PAGE: PageLimits = PageLimits { rows: 2, bytes: 4 << 10 };
+/// Tiny limits once the target has requested to close the source: lower, so that the last changes take several pages.
+const TINY_LAST_PAGE: PageLimits = PageLimits { rows: 2, bytes: 4 << 10 };
 /// Maximum wait for a notification before unfinished transactions are checked again.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -188,8 +187,8 @@ fn read_page(
     purpose: CopyPurpose,
 ) -> Result<SourcePage, Failure> {
     let FetchRows { part, progress, .. } = request;
-    let limits =
-        if platform::is_simulated() && request.close { SIMULATED_LAST_PAGE } else { copy::page_limits(PAGE_BYTES) };
+    let limits = copy::page_limits(PAGE_BYTES);
+    let limits = if request.close { shkv_net::member::limits().steps.select(limits, TINY_LAST_PAGE) } else { limits };
     let is_closed = replica_view.view.read().state.is_closed; // before the changes are read, so that they are the last
     let has_started = progress.copied_before.as_ref().is_none_or(|before| !before.is_empty());
     let ListChangedDone { keys, upto, revision } =

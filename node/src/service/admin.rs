@@ -19,7 +19,7 @@ use crate::shared::Shared;
 #[cfg(debug_assertions)]
 use crate::testing::faults;
 use shkv_net::distance::PeerTime;
-use shkv_net::flow_control;
+use shkv_net::member::{self, Member};
 use shkv_net::task::boxed;
 use shkv_proto::codec;
 use shkv_proto::feature::{FLOOR, is_behind};
@@ -117,8 +117,9 @@ pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply)
             round_trips_us: Some(shared.contacts.round_trips.report_us()),
             direct_requests: Some(shared.direct_requests.load(Ordering::Relaxed)),
             shard_clock_lead_ms: Some(shard_clock_lead_ms(&shared, &status)),
-            is_overloaded: Some(flow_control::is_process_overloaded()),
+            is_overloaded: Some(member::with(Member::is_overloaded)),
             client_settings: Some(shared.client_settings.lock().clone()),
+            starved_of: member::with(Member::starved_of).map(str::to_owned),
         };
         reply.done_with(&status, tail.encode().unwrap_or_default().into());
     }));

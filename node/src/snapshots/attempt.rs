@@ -20,8 +20,8 @@ use tokio::time::Instant;
 
 /// Time limit of a hold. It doubles after each attempt whose hold has expired, up to [`HOLD_TIME_MAX`].
 const HOLD_TIME: PeerTime = PeerTime::new(Duration::from_millis(100), 3);
-/// Like [`HOLD_TIME`], in a simulation: so short that holds often expire.
-const SIMULATED_HOLD_TIME: PeerTime = PeerTime::new(Duration::from_millis(8), 1);
+/// Like [`HOLD_TIME`], with tiny steps: so short that holds often expire.
+const TINY_HOLD_TIME: PeerTime = PeerTime::new(Duration::from_millis(8), 1);
 const HOLD_TIME_MAX: Duration = Duration::from_millis(shkv_proto::limits::HOLD_MS_MAX as u64);
 /// Timeout of the steps during which no writes wait.
 const STEP_TIME_MAX: PeerTime = PeerTime::new(Duration::from_millis(1_500), 6);
@@ -56,7 +56,7 @@ impl<'a> Attempt<'a> {
         let wanted: Vec<Wanted> = wanted.collect();
         let ids =
             wanted.iter().map(|wanted| SnapshotId::new(platform::rng().random(), wanted.is_for_backup())).collect();
-        let first = if platform::is_simulated() { SIMULATED_HOLD_TIME.get() } else { HOLD_TIME.get() };
+        let first = shkv_net::member::limits().steps.select(HOLD_TIME, TINY_HOLD_TIME).get();
         let hold_time = (first * (1 << expired_holds.min(8))).min(HOLD_TIME_MAX);
         Self { shared, wanted, ids, hold_time, held: Duration::ZERO }
     }

@@ -353,6 +353,10 @@ pub enum Bug {
     WindowsUnbounded = platform::FAULT_WINDOWS_UNBOUNDED,
     /// Redis writes time out although their shard finishes earlier ones.
     SlowIsDead = platform::FAULT_SLOW_IS_DEAD,
+    /// The oldest incomplete request waits for the memory that the other incomplete ones hold, as in 0.2.5.
+    NoOverdraft = platform::FAULT_NO_OVERDRAFT,
+    /// The memory of an incomplete request is not returned when its client vanishes.
+    ChargeKept = platform::FAULT_CHARGE_KEPT,
     /// Replies to a Redis client do not wait for the invalidations of earlier writes.
     RepliesOvertake = platform::FAULT_REPLIES_OVERTAKE,
     /// Those replies do not wait for a transaction that a shard has yet to finish.
@@ -436,7 +440,7 @@ impl Bug {
     pub const OF_BLOCKS: [Self; 3] = [Self::StepSkipsRun, Self::TombstoneDroppedEarly, Self::FilterLacksKey];
 
     /// All bugs.
-    pub const ALL: [Self; 123] = [
+    pub const ALL: [Self; 125] = [
         Self::StepSkipsRun,
         Self::TombstoneDroppedEarly,
         Self::FilterLacksKey,
@@ -535,6 +539,8 @@ impl Bug {
         Self::DirectWritesNotHeld,
         Self::WindowsUnbounded,
         Self::SlowIsDead,
+        Self::NoOverdraft,
+        Self::ChargeKept,
         Self::RepliesOvertake,
         Self::RevisionIgnoresLocks,
         Self::DropNotClosed,

@@ -4,11 +4,11 @@
 
 #![expect(clippy::disallowed_methods, reason = "waits after a failed `accept`")]
 
-use crate::platform;
+use crate::member;
 use crate::platform::net::{TcpListener, TcpStream};
 use shkv_proto::message::{Failure, Role};
 use std::io;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -23,12 +23,9 @@ const RETRY_AFTER_MS: u32 = 1_000;
 /// Delay after a failed `accept`, which mostly fails because no file descriptors are left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Shared by all listeners of the process, because the limit applies to the whole process.
-static ADMISSION: LazyLock<Admission> = LazyLock::new(|| Admission::new(platform::open_files_max()));
-
-/// Permits for connections.
+/// Permits for the connections of all listeners of a member.
 #[derive(Debug)]
-pub struct Admission {
+pub(crate) struct Admission {
     files: usize,
     handshakes: Arc<Semaphore>,
     clients: Arc<Semaphore>,
@@ -42,7 +39,7 @@ pub struct ConnectionPermit {
 }
 
 impl Admission {
-    fn new(files: usize) -> Self {
+    pub(crate) fn new(files: usize) -> Self {
         let permits = |share: usize| Arc::new(Semaphore::new((files / share).clamp(1, CONNECTIONS_MAX)));
         Self {
             files,
@@ -50,10 +47,6 @@ impl Admission {
             clients: permits(FILES_SHARE),
             members: permits(FILES_SHARE),
         }
-    }
-
-    async fn handshake_permit(&self) -> ConnectionPermit {
-        ConnectionPermit { _permit: self.handshakes.clone().acquire_owned().await.ok() }
     }
 
     fn admit(&self, role: Role) -> Result<ConnectionPermit, Failure> {
@@ -92,10 +85,8 @@ pub async fn accept<P>(
 
 /// Waits until another connection can be accepted. Drop the permit when the handshake is complete.
 pub async fn handshake_permit() -> ConnectionPermit {
-    if platform::is_simulated() {
-        return ConnectionPermit { _permit: None }; // simulated processes share one process, and use no file descriptors
-    }
-    ADMISSION.handshake_permit().await
+    let handshakes = member::with(|member| member.admission.handshakes.clone());
+    ConnectionPermit { _permit: handshakes.acquire_owned().await.ok() }
 }
 
 /// Returns a permit for a connection whose handshake has identified the peer.
@@ -103,10 +94,7 @@ pub async fn handshake_permit() -> ConnectionPermit {
 /// # Errors
 /// [`Failure::Busy`] if there are too many connections.
 pub fn admit(role: Role) -> Result<ConnectionPermit, Failure> {
-    if platform::is_simulated() {
-        return Ok(ConnectionPermit { _permit: None });
-    }
-    ADMISSION.admit(role)
+    member::with(|member| member.admission.admit(role))
 }
 
 #[cfg(test)]

@@ -1,90 +1,17 @@
-//! Memory limit for the requests that are being received or executed, over all native and Redis connections of the process.
+//! Charges the requests of a native or Redis connection, while they are received and executed.
 //!
-//! Bytes count once they have arrived, so a peer gains nothing by announcing a large request. Above half of the pool, connections
-//! with large requests are read one at a time. Small requests are always served; the limits on connections bound them.
-//!
-//! Three rules keep incomplete requests from blocking each other:
-//! 1. A reader records its bytes before it waits for anything else.
-//! 2. The turn lasts until its request is complete, and reads little beyond that.
-//! 3. Its holder waits only for complete requests, which end without a turn. So it may exceed the pool by one request.
+//! Bytes count once they have arrived, so a peer gains nothing by announcing a large request. Above half of the pool,
+//! connections with large requests are read one at a time: each takes its *turn*, which is the budget's overdraft,
+//! until its request is complete. Small requests are always served.
 
-#![expect(clippy::disallowed_methods, reason = "waits: for a turn")]
-
-use crate::memory::Pool;
-use crate::platform;
-use bytes::Bytes;
+use crate::budget::{Charge, FREE_BYTES, Overdraft, SILENCE_MAX};
+use crate::member;
 use shkv_proto::Frame;
-use shkv_proto::limits::FRAME_BYTES_MAX;
 use std::io;
 use std::pin::pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
-use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Bytes that a connection may always hold.
-pub const FREE_BYTES: usize = 64 << 10;
 /// Size from which a frame counts after it has been received.
 const COUNTED_FRAME_BYTES_MIN: usize = 2 << 10;
-/// Time for which a connection may send nothing while others wait for its memory.
-pub const SILENCE_MAX: Duration = Duration::from_secs(2);
-/// Interval at which a waiting connection checks the memory.
-const CHECK_EVERY: Duration = Duration::from_millis(10);
-
-static REQUESTS: Requests = Requests {
-    incomplete_bytes: AtomicUsize::new(0),
-    complete_bytes: AtomicUsize::new(0),
-    waiters: AtomicUsize::new(0),
-    turn: Semaphore::const_new(1),
-};
-
-/// The requests of all connections.
-struct Requests {
-    incomplete_bytes: AtomicUsize,
-    complete_bytes: AtomicUsize,
-    /// Number of connections that wait for the turn.
-    waiters: AtomicUsize,
-    turn: Semaphore,
-}
-
-/// An amount that is part of a counter until this is dropped.
-#[derive(Debug)]
-struct Charge {
-    counter: &'static AtomicUsize,
-    amount: usize,
-}
-
-impl Charge {
-    fn new(counter: &'static AtomicUsize, amount: usize) -> Self {
-        let mut charge = Self { counter, amount: 0 };
-        charge.set(amount);
-        charge
-    }
-
-    fn set(&mut self, amount: usize) {
-        if amount != self.amount {
-            self.counter.fetch_add(amount.wrapping_sub(self.amount), Ordering::Relaxed);
-            self.amount = amount;
-        }
-    }
-}
-
-impl Drop for Charge {
-    fn drop(&mut self) {
-        self.set(0);
-    }
-}
-
-/// The head of a frame, with the charge for the whole frame.
-struct ChargedHead {
-    head: Bytes,
-    _charge: Charge,
-}
-
-impl AsRef<[u8]> for ChargedHead {
-    fn as_ref(&self) -> &[u8] {
-        &self.head
-    }
-}
 
 /// The bytes of requests.
 #[derive(Clone, Copy, Debug, Default)]
@@ -96,35 +23,11 @@ pub struct Held {
 }
 
 impl Held {
-    /// Returns what all connections hold; nothing in a simulation, whose processes share the counters but must not affect each other.
-    fn by_process() -> Self {
-        if platform::is_simulated() {
-            return Self::default();
-        }
-        Self {
-            incomplete_bytes: REQUESTS.incomplete_bytes.load(Ordering::Relaxed),
-            complete_bytes: REQUESTS.complete_bytes.load(Ordering::Relaxed),
-        }
-    }
-
     /// Returns the sum.
     #[must_use]
     pub fn bytes(self) -> usize {
         self.incomplete_bytes + self.complete_bytes
     }
-
-    /// Returns whether the holder of the turn may read: the largest request fits into the pool, or into the half of it that
-    /// incomplete requests cannot take.
-    fn admits_turn(self) -> bool {
-        let pool_bytes = Pool::Requests.bytes();
-        self.incomplete_bytes.min(pool_bytes / 2) + self.complete_bytes + FRAME_BYTES_MAX <= pool_bytes
-    }
-}
-
-/// Returns whether large requests must take turns.
-#[must_use]
-pub fn is_scarce() -> bool {
-    Held::by_process().bytes() > Pool::Requests.bytes() / 2
 }
 
 /// The requests of one connection.
@@ -134,21 +37,23 @@ pub struct Intake {
     complete: Charge,
     /// Bytes of the counted frames since the connection last checked for room.
     passed_bytes: usize,
-    turn: Option<SemaphorePermit<'static>>,
+    turn: Option<Overdraft>,
 }
 
 impl Default for Intake {
     fn default() -> Self {
-        Self {
-            incomplete: Charge::new(&REQUESTS.incomplete_bytes, 0),
-            complete: Charge::new(&REQUESTS.complete_bytes, 0),
-            passed_bytes: 0,
-            turn: None,
-        }
+        let budget = member::with(|member| member.requests.clone());
+        Self { incomplete: budget.incomplete_charge(), complete: budget.charge(), passed_bytes: 0, turn: None }
     }
 }
 
 impl Intake {
+    /// Returns whether large requests must take turns.
+    #[must_use]
+    pub fn is_scarce(&self) -> bool {
+        self.complete.budget().is_half_used()
+    }
+
     /// Records what the connection holds. Must be called after each read, before any wait.
     pub fn hold(&mut self, held: Held) {
         let counted = |bytes| if bytes > FREE_BYTES { bytes } else { 0 };
@@ -159,7 +64,7 @@ impl Intake {
     /// Records that a request is complete, which ends its turn.
     #[inline]
     pub fn complete_request(&mut self) {
-        self.complete.set(self.complete.amount + self.incomplete.amount);
+        self.complete.set(self.complete.amount() + self.incomplete.amount());
         self.incomplete.set(0);
         self.turn = None;
     }
@@ -168,12 +73,12 @@ impl Intake {
     ///
     /// It must hold no complete request that waits for its peer, because all others may then wait for this connection.
     pub async fn make_room(&mut self) -> bool {
-        let is_incomplete = self.incomplete.amount > 0;
+        let is_incomplete = self.incomplete.amount() > 0;
         let is_large = is_incomplete || self.passed_bytes > FREE_BYTES;
-        let needs_turn = is_large && is_scarce();
+        let needs_turn = is_large && self.is_scarce();
         let must_wait = needs_turn && self.turn.is_none();
         if must_wait {
-            self.turn = Box::pin(wait_for_turn()).await;
+            self.turn = self.complete.budget().make_room().await;
         }
         if !needs_turn || !is_incomplete {
             self.turn = None;
@@ -212,7 +117,7 @@ impl Intake {
             if let Ok(result) = tokio::time::timeout(SILENCE_MAX, read.as_mut()).await {
                 return result;
             }
-            if REQUESTS.waiters.load(Ordering::Relaxed) > 0 {
+            if self.complete.budget().has_waiters() {
                 let text = "the client has paused within a large request while others wait for memory";
                 return Err(io::Error::new(io::ErrorKind::TimedOut, text));
             }
@@ -224,32 +129,11 @@ impl Intake {
     pub(crate) fn pass_to(&mut self, frame: &mut Frame) {
         let bytes = frame.wire_bytes();
         if bytes >= COUNTED_FRAME_BYTES_MIN {
-            let charge = Charge::new(&REQUESTS.complete_bytes, bytes);
-            frame.head = Bytes::from_owner(ChargedHead { head: std::mem::take(&mut frame.head), _charge: charge });
+            let mut charge = self.complete.budget().charge();
+            charge.set(bytes);
+            frame.head = charge.attach(std::mem::take(&mut frame.head));
             self.passed_bytes += bytes;
             self.turn = None;
         }
-    }
-}
-
-/// Waits until the memory is no longer scarce, or until it is this caller's turn and it may read.
-async fn wait_for_turn() -> Option<SemaphorePermit<'static>> {
-    let _waiter = Charge::new(&REQUESTS.waiters, 1);
-    let turn = async {
-        let turn = REQUESTS.turn.acquire().await.ok();
-        while !Held::by_process().admits_turn() {
-            tokio::time::sleep(CHECK_EVERY).await;
-        }
-        turn
-    };
-    let relief = async {
-        while is_scarce() {
-            tokio::time::sleep(CHECK_EVERY).await;
-        }
-    };
-    tokio::select! { // both arms are cancel-safe: a permit that is dropped is released
-        biased;
-        () = relief => None,
-        turn = turn => turn,
     }
 }

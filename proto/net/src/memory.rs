@@ -1,11 +1,12 @@
-//! The one memory budget of a process for its clients, and the pools into which it is divided.
+//! The memory of a member for its clients, and the pools into which it is divided.
 //!
 //! The pools are separate, so that the clients of one protocol cannot starve another's, and a request that holds memory of
 //! one pool can wait for another without a deadlock.
 
+use crate::budget::Budget;
+use crate::member::{self, Limits};
 use crate::platform;
 use std::path::Path;
-use std::sync::OnceLock;
 
 /// The least budget: the sum of the least sizes of the pools.
 pub const BUDGET_BYTES_MIN: usize = sum_mib().0 << 20;
@@ -15,20 +16,30 @@ pub const BUDGET_BYTES_USUAL: usize = sum_mib().1 << 20;
 pub const BUDGET_BYTES_MAX: usize = 64 * BUDGET_BYTES_USUAL;
 /// The default budget is the memory of the machine or the control group divided by this. The rest is for nodes and for the allocator.
 const LIMIT_DIVISOR: u64 = 2;
-
-static BUDGET_BYTES: OnceLock<usize> = OnceLock::new();
+/// The least memory of a machine or control group in which a server starts. One of 1 GB leaves it a little more.
+pub const LIMIT_BYTES_MIN: u64 = 896 << 20;
 
 macro_rules! pools {
-    ($($(#[$doc:meta])* $name:ident: $least_mib:literal, $usual_mib:literal;)*) => {
+    ($($(#[$doc:meta])* $pool:ident $name:literal: $least_mib:literal, $usual_mib:literal, $tiny_kib:literal;)*) => {
         /// A part of the budget.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub enum Pool {
-            $($(#[$doc])* $name,)*
+            $($(#[$doc])* $pool,)*
         }
 
         impl Pool {
+            /// Returns its name in status.
+            #[must_use]
+            pub const fn name(self) -> &'static str {
+                match self { $(Self::$pool => concat!("memory for ", $name),)* }
+            }
+
             const fn mib(self) -> (usize, usize) {
-                match self { $(Self::$name => ($least_mib, $usual_mib),)* }
+                match self { $(Self::$pool => ($least_mib, $usual_mib),)* }
+            }
+
+            const fn tiny_bytes(self) -> usize {
+                match self { $(Self::$pool => $tiny_kib << 10,)* }
             }
         }
 
@@ -38,41 +49,51 @@ macro_rules! pools {
     };
 }
 
-// Name: least MiB, usual MiB;
+// Pool and name: least MiB, usual MiB, tiny KiB;
 pools! {
     /// Native and Redis requests that are being received or executed.
-    Requests: 64, 640;
+    Requests "native and Redis requests": 64, 640, 512;
     /// Native and Redis responses that clients have not read yet.
-    Responses: 16, 256;
+    Responses "native and Redis responses": 16, 256, 1_024;
     /// Bodies of HTTP requests.
-    HttpBodies: 32, 256;
+    HttpBodies "HTTP bodies": 32, 256, 256;
     /// The same as parsed JSON.
-    HttpJson: 40, 256;
+    HttpJson "parsed JSON": 40, 256, 1_024;
     /// HTTP responses that clients have not read yet, with the reserve for responses to writes.
-    HttpResponses: 57, 320;
+    HttpResponses "HTTP responses": 57, 320, 1_280;
     /// Redis commands that are being evaluated.
-    RedisCommands: 40, 128;
+    RedisCommands "Redis commands": 40, 128, 4_096;
     /// The one Redis command that may need more.
-    RedisLargeCommand: 80, 320;
+    RedisLargeCommand "large Redis commands": 80, 320, 81_920;
     /// Redis commands of clients that do not read their replies yet.
-    RedisPipelines: 16, 512;
+    RedisPipelines "Redis pipelines": 16, 512, 256;
     /// Messages of Redis channels that wait to be written.
-    RedisMessages: 8, 256;
+    RedisMessages "Redis messages": 8, 256, 256;
     /// Subscriptions to Redis channels.
-    RedisSubscriptions: 4, 64;
+    RedisSubscriptions "Redis subscriptions": 4, 64, 256;
     /// Cached Redis scripts.
-    RedisScripts: 7, 64;
+    RedisScripts "Redis scripts": 7, 64, 256;
     /// Cached pages of Redis collections.
-    RedisPages: 4, 32;
+    RedisPages "pages of Redis collections": 4, 32, 64;
     /// etcd requests and responses.
-    Etcd: 48, 992;
+    Etcd "etcd calls": 48, 992, 3_072;
 }
 
 impl Pool {
-    /// Returns the size of the pool in this process.
+    /// Returns the size of the pool in the current member.
     #[must_use]
     pub fn bytes(self) -> usize {
-        self.bytes_of(budget_bytes())
+        self.bytes_with(member::limits())
+    }
+
+    /// Creates the budget of a pool that one front end owns.
+    #[must_use]
+    pub fn new_budget(self) -> Budget {
+        member::new_budget(self.name(), self.bytes())
+    }
+
+    pub(crate) fn bytes_with(self, limits: Limits) -> usize {
+        limits.pools.select(self.bytes_of(limits.memory_bytes), self.tiny_bytes())
     }
 
     /// Returns the least size, and a share of what the budget has beyond the least one.
@@ -85,21 +106,10 @@ impl Pool {
     }
 }
 
-/// Sets the budget of this process, before its servers start. The first call wins.
-pub fn set_budget(bytes: usize) {
-    let _ = BUDGET_BYTES.set(bytes.max(BUDGET_BYTES_MIN));
-}
-
-/// Returns the budget of this process.
-#[must_use]
-pub fn budget_bytes() -> usize {
-    if platform::is_simulated() {
-        return BUDGET_BYTES_USUAL;
-    }
-    *BUDGET_BYTES.get_or_init(|| {
-        let share = limit_bytes().map_or(u64::MAX, |limit| limit / LIMIT_DIVISOR);
-        usize::try_from(share).unwrap_or(usize::MAX).clamp(BUDGET_BYTES_MIN, BUDGET_BYTES_USUAL)
-    })
+/// Returns the budget of a member without `--balancer-memory-bytes`.
+pub(crate) fn default_budget_bytes() -> usize {
+    let share = limit_bytes().map_or(u64::MAX, |limit| limit / LIMIT_DIVISOR);
+    usize::try_from(share).unwrap_or(usize::MAX).clamp(BUDGET_BYTES_MIN, BUDGET_BYTES_USUAL)
 }
 
 /// Returns the memory that this process may use: that of the machine, or the limit of its control group.

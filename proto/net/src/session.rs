@@ -94,9 +94,8 @@ pub struct FrameReader<R> {
     /// Whether [`LARGE_PACKET_BYTES`] have ever been in the buffer.
     has_read_large: bool,
     bytes_since_yield: usize,
-    /// Whether the frames count towards the memory for requests.
-    has_requests: bool,
-    intake: Intake,
+    /// Set if the frames count towards the memory for requests.
+    intake: Option<Intake>,
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
@@ -111,8 +110,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             large_reads: None,
             has_read_large: false,
             bytes_since_yield: 0,
-            has_requests: false,
-            intake: Intake::default(),
+            intake: None,
         }
     }
 
@@ -129,9 +127,9 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         self.large_reads = Some(flag);
     }
 
-    /// Counts large frames towards the process's [memory for requests](crate::intake), for as long as their heads exist.
+    /// Counts large frames towards the member's [memory for requests](crate::intake), for as long as their heads exist.
     pub fn count_as_requests(&mut self) {
-        self.has_requests = true;
+        self.intake = Some(Intake::default());
     }
 
     /// Raises the frame limit to [`FRAME_BYTES_MAX`].
@@ -148,8 +146,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         loop {
             let buffered = self.buffer.len();
             while let Some(mut frame) = Frame::decode(&mut self.buffer, self.bytes_max)? {
-                if self.has_requests {
-                    self.intake.pass_to(&mut frame);
+                if let Some(intake) = &mut self.intake {
+                    intake.pass_to(&mut frame);
                 }
                 frames.push(frame);
                 self.partial_since = None;
@@ -157,8 +155,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             if buffered > READ_AHEAD_BYTES_MAX && !frames.is_empty() {
                 self.buffer = BytesMut::from(&self.buffer[..]); // an idle connection must not keep the memory of a large frame
             }
-            if self.has_requests {
-                self.intake.hold(Held { incomplete_bytes: self.buffer.len(), complete_bytes: 0 });
+            if let Some(intake) = &mut self.intake {
+                intake.hold(Held { incomplete_bytes: self.buffer.len(), complete_bytes: 0 });
             }
             if !frames.is_empty() {
                 return Ok(true);
@@ -168,7 +166,9 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 self.bytes_since_yield = 0;
                 tokio::task::yield_now().await;
             }
-            if self.intake.make_room().await {
+            if let Some(intake) = &mut self.intake
+                && intake.make_room().await
+            {
                 self.partial_since = None; // the wait was not the peer's fault
             }
             let announced = peek_length(&self.buffer, self.bytes_max)?.map_or(0, |length| 4 + length);
@@ -181,8 +181,11 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             } else {
                 let time_max = self.partial_time_max + Duration::from_secs((announced / BYTES_PER_SEC_MIN) as u64);
                 let since = *self.partial_since.get_or_insert_with(Instant::now);
-                let mut room = (&mut self.buffer).limit(self.intake.read_bytes_max());
-                tokio::time::timeout_at(since + time_max, self.intake.read(self.stream.read_buf(&mut room)))
+                let read = async {
+                    let Some(intake) = &self.intake else { return self.stream.read_buf(&mut self.buffer).await };
+                    intake.read(self.stream.read_buf(&mut (&mut self.buffer).limit(intake.read_bytes_max()))).await
+                };
+                tokio::time::timeout_at(since + time_max, read)
                     .await
                     .map_err(|_| SessionError::Slow("an incomplete frame", time_max))??
             };

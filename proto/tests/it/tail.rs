@@ -76,7 +76,7 @@ fn heartbeat_response_tail_keeps_the_released_bytes() {
     let rest = [1, 3, 30, 20, 10, 1, 2, 90, 7, 8, 1, 1, 1, b'a', 1, 9];
     for capacity in [&[0][..], &[1, 9, 200, 150, 30, 4]] {
         let bytes = [&levels_load_notice[..], &details_history_keyspaces, capacity, &rest].concat();
-        let tail = HeartbeatDoneTail::decode(&[&bytes, LATER_PART].concat());
+        let tail = HeartbeatDoneTail::decode(&bytes);
         let expected = HeartbeatDoneTail {
             levels: Some(MemberLevels { node: 7, balancers: 7, unix_ms: 9 }),
             load: Some(NodeLoad { watchers: 5, ..NodeLoad::default() }),
@@ -97,6 +97,8 @@ fn heartbeat_response_tail_keeps_the_released_bytes() {
         let percents =
             tail.capacity.map(|it| (it.total_percent, it.spare_percent, it.thread_percent, it.disk_wait_percent));
         assert_eq!(percents, (capacity.len() > 1).then_some((200, 150, 30, 4)));
-        assert_eq!(tail.encode().unwrap(), bytes);
+        assert_eq!(tail.encode().unwrap(), [&bytes[..], &[0]].concat());
+        let starved = HeartbeatDoneTail::decode(&[&bytes[..], &[1, 1, b'm'], LATER_PART].concat());
+        assert_eq!(starved, HeartbeatDoneTail { starved_of: Some("m".into()), ..tail });
     }
 }

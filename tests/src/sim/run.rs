@@ -21,6 +21,7 @@ use crate::checkers::linearizability::Verdict;
 use crate::checkers::replica_equality;
 use parking_lot::Mutex;
 use rand::RngExt;
+use shkv_net::member::{self, Member, Scale};
 use shkv_net::platform::sim::Storage;
 use shkv_node::inspect::{Bug, RowsSummary};
 use shkv_proto::ShardId;
@@ -157,6 +158,10 @@ impl Run {
         // Not the lowest bit, by which seeds select their workloads.
         if self.sim.seed.count_ones() % 2 == 1 {
             self.use_real_policy_on_small_disks();
+        }
+        // The combined operations would wait minutes for the old shards of each reshard.
+        if self.sim.seed % 5 == 4 && !combined::are_in(self.sim.seed) {
+            self.sim.steps = Scale::Usual;
         }
         match combined::are_in(self.sim.seed) {
             true => self.run_combined(),
@@ -331,6 +336,20 @@ impl Run {
                 .push("expired rows are not deleted during a reshard, which does not progress".into());
         }
         self.check_final_rows();
+        self.check_members_are_idle();
+    }
+
+    /// Checks that each member returns its memory, and empties its lanes, once its clients have ended.
+    pub(super) fn check_members_are_idle(&mut self) {
+        for host in
+            self.cluster.nodes.iter().map(|node| node.host).chain(self.cluster.balancers.clone()).collect::<Vec<_>>()
+        {
+            let in_use = |run: &Self| run.sim.with_process(host, |_| member::with(Member::in_use)).unwrap_or_default();
+            if !self.run_until(HEAL_MS_MAX, |run| in_use(run).is_empty()) {
+                let name = &self.sim.hosts[host].name;
+                self.violations.push(format!("memory: without clients, {name} keeps {}", in_use(self).join(", ")));
+            }
+        }
     }
 
     pub(super) fn step(&mut self) {

@@ -5,6 +5,8 @@
 use super::expiry_workload::CLOCK_SKEW_MS_MAX;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
+use shkv_net::member::{self, Limits, Scale};
+use shkv_net::memory::BUDGET_BYTES_USUAL;
 use shkv_net::platform::sim::{ConnectionLoss, Host, Link, Net, Storage, Trace};
 use shkv_net::task::boxed;
 use std::future::Future;
@@ -21,6 +23,8 @@ const UNIX_START_SECS: u64 = 1_790_000_000;
 const DRIFT_PPM_MAX: i64 = 2_000;
 /// Largest rate at which chrony corrects a clock, in parts per million: a twelfth.
 const SLEW_PPM_MAX: i64 = 83_333;
+/// The file descriptors of each process.
+const OPEN_FILES: usize = 1 << 16;
 
 /// All simulated hosts, their clocks and the network between them.
 pub struct Simulator {
@@ -44,6 +48,12 @@ pub struct Simulator {
     gathers_leaders: bool,
     /// How the nodes that start from now on store their rows.
     pub storage: Storage,
+    /// The steps of the processes that start from now on.
+    pub steps: Scale,
+    /// Their pools; with `None`, the seed selects them for each process.
+    pub pools: Option<Scale>,
+    /// The same for their windows.
+    pub windows: Option<Scale>,
 }
 
 /// A host with its address and, while it runs, its process.
@@ -90,6 +100,9 @@ impl Simulator {
             slews_clocks: false,
             gathers_leaders: false,
             storage: Storage::Arbitrary,
+            steps: Scale::Tiny,
+            pools: None,
+            windows: None,
         }
     }
 
@@ -130,6 +143,16 @@ impl Simulator {
         self.net.up(machine.ip);
         self.trace.note(&[20, host as u64, machine.incarnation], || format!("{} starts", machine.name));
         let entered = context.enter();
+        let draw = |group| {
+            if context.seeded_draw(&[host as u64, group]).is_multiple_of(2) { Scale::Usual } else { Scale::Tiny }
+        };
+        member::start(Limits {
+            memory_bytes: BUDGET_BYTES_USUAL,
+            open_files: OPEN_FILES,
+            pools: self.pools.unwrap_or_else(|| draw(1)),
+            windows: self.windows.unwrap_or_else(|| draw(2)),
+            steps: self.steps,
+        });
         runtime.spawn(boxed(main));
         let base = runtime.block_on(async { Instant::now() });
         drop(entered);

@@ -12,8 +12,8 @@ use crate::messages::{
     CampaignRequest, CampaignResponse, Compare, DeleteRangeRequest, HeaderOnly, KeyValue, LeaderKey, LeaderRequest,
     LeaderResponse, LockRequest, LockResponse, ProclaimRequest, PutRequest, RequestOp, TxnRequest, UnlockRequest,
 };
+use crate::outbox::Outbox;
 use crate::status::{Code, Status};
-use crate::transport::Outbox;
 use crate::{range, txn};
 use bytes::Bytes;
 use changes::Changes;
@@ -102,7 +102,7 @@ pub(crate) async fn observe(call: &Call, name: &[u8], needs_leader: bool, outbox
     let mut changes = Changes::subscribe(call, needs_leader);
     let mut observer = Observer { call, outbox, sent: None };
     loop {
-        let mut memory = call.shard.server.budget.reservation();
+        let mut memory = call.shard.server.reservation();
         let mut response = range::range(call, &queue.first(), &mut memory).await?;
         let revision = response.header.map_or(0, |header| header.revision);
         let mut leader = response.kvs.first().map(|kv| kv.key.clone());

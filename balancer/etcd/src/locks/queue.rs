@@ -149,7 +149,7 @@ impl<'a> Candidate<'a> {
             read(queue.first()),
         ];
         let request_txn = TxnRequest { success, ..TxnRequest::default() };
-        let response = txn::txn(call, &request_txn, &mut call.shard.server.budget.reservation()).await?;
+        let response = txn::txn(call, &request_txn, &mut call.shard.server.reservation()).await?;
         let found: Vec<&KeyValue> =
             response.responses.iter().filter_map(|op| op.response_range.as_ref()?.kvs.first()).collect();
         let [own, first] = found[..] else { return Err(Status::LEADER_CHANGED) };
@@ -179,7 +179,7 @@ impl<'a> Candidate<'a> {
 
     /// Returns the current revision, and the keys of [`Queue::last_two`].
     async fn read_last_two(&self) -> Result<(i64, Vec<Bytes>), Status> {
-        let mut memory = self.call.shard.server.budget.reservation();
+        let mut memory = self.call.shard.server.reservation();
         let (response, revision) =
             range::read(&self.call.shard, &self.queue.last_two(self.leader.rev), None, &mut memory).await?;
         self.call.check_valid()?;
@@ -195,7 +195,7 @@ impl<'a> Candidate<'a> {
         let key = &self.leader.key;
         let compare = Compare { key: key.clone(), target: MOD, mod_revision: self.written_at, ..Compare::default() };
         let request = TxnRequest { compare: vec![compare], success: vec![delete(key)], failure: vec![] };
-        if let Err(status) = txn::txn(self.call, &request, &mut self.call.shard.server.budget.reservation()).await {
+        if let Err(status) = txn::txn(self.call, &request, &mut self.call.shard.server.reservation()).await {
             tracing::debug!(error = %status.text, "the key of a cancelled etcd lock stays until its lease ends");
         }
     }

@@ -7,8 +7,9 @@ use super::feed::{self, BATCHES_MAX, Batch, History, Update};
 use super::watchers::{Audience, Match, Scan, Watchers};
 use crate::call::{Call, is_empty};
 use crate::messages::{Event, WatchCreateRequest, WatchRequest, WatchResponse};
+use crate::outbox::Outbox;
 use crate::status::Status;
-use crate::transport::{Inbox, Outbox};
+use crate::transport::Inbox;
 use futures_util::FutureExt;
 use prost::Message;
 use shkv_net::platform::{FAULT_ETCD_PROGRESS_EARLY, has_fault};
@@ -134,7 +135,8 @@ pub(crate) async fn serve(call: &Call, needs_leader: bool, mut inbox: Inbox, out
 impl Stream<'_> {
     async fn send(&self, revision: i64, response: WatchResponse) -> Result<(), Status> {
         self.call.check_valid()?;
-        self.outbox.send(WatchResponse { header: self.call.header(revision), ..response }).await
+        let response = WatchResponse { header: self.call.header(revision), ..response };
+        self.outbox.send_events(response, &self.call.shard.server.event_encodings).await
     }
 
     /// Reports that a watcher is at the cursor.

@@ -14,7 +14,7 @@ use crate::serve::extract::{
     token_part, token_text,
 };
 use crate::serve::response::{ErrorFormat, empty_answer, json_answer};
-use crate::serve::response_budget::HasPermits;
+use crate::serve::response_budget::IsCharged;
 use crate::serve::route::{RAW, Route, route};
 use crate::serve::unsupported;
 use axum::body::Body;
@@ -129,7 +129,7 @@ async fn read(State(front): State<Front>, request: Request) -> ApiResult {
             // Prevents other sites from running a value as a script, which would leak it.
             answer.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
             answer.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from(length));
-            answer.extensions_mut().insert(HasPermits);
+            answer.extensions_mut().insert(IsCharged);
             answer
         }
     };

@@ -3,8 +3,6 @@
 //! The id of each server-sent event is a causal token that includes the event. A browser's `EventSource` reconnects automatically and sends
 //! the last id, from which the watch resumes. It reconnects only after a response with status 200, so temporary failures are sent with 200.
 
-#![expect(clippy::disallowed_methods, reason = "computes a deadline")]
-
 use crate::Front;
 use crate::api::error::ApiResult;
 use crate::api::health::NO_CLUSTER_YET;
@@ -18,6 +16,8 @@ use axum::body::{Body, to_bytes};
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use base64::display::Base64Display;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
 use shkv_client::change_stream::{Change, Event, Origin, Span, Watch};
@@ -33,14 +33,16 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::io;
 use std::time::Duration;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{timeout, timeout_at};
 
 /// Interval of marks while nothing changes. They update the client's token, and detect closed connections.
 const MARK_EVERY: Duration = Duration::from_secs(15);
 /// Size at which buffered events are sent, even if more are available.
 const CHUNK_BYTES: usize = 32 << 10;
-/// Maximum time that a large text waits for the memory budget for responses.
-const MEMORY_WAIT_MAX: Duration = Duration::from_secs(30);
+/// Size above which the watches that are sending a value share its JSON.
+const SHARED_VALUE_BYTES: usize = 8 << 10;
+/// The field in an event's text that such a value replaces. Quotes in a key are escaped, so none contains this.
+const EMPTY_VALUE: &str = r#""value":"""#;
 /// Delay after which a browser reconnects, in milliseconds. An election takes about this long.
 const RECONNECT_MS: u32 = 1_000;
 /// Maximum size of the error body that is copied into the comment of an event stream when a watch cannot start.
@@ -151,6 +153,22 @@ fn object_of(change: &Change) -> Map<String, Value> {
     object
 }
 
+/// Takes a large value out of an event, and leaves an empty one.
+fn take_large_value(event: &mut Event) -> Option<Bytes> {
+    let Event::Change(Change { value: Some(value), .. }) = event else { return None };
+    (value.len() > SHARED_VALUE_BYTES && Root::of(value).is_none()).then(|| std::mem::take(value))
+}
+
+/// Returns the name and the JSON of the field with a value.
+fn value_field(value: &Bytes) -> Vec<u8> {
+    let Ok(text) = str::from_utf8(value) else {
+        return format!("\"value_b64\":\"{}\"", Base64Display::new(value, &STANDARD)).into_bytes();
+    };
+    let mut field = Vec::from("\"value\":");
+    serde_json::to_writer(&mut field, text).expect("text has a JSON form");
+    field
+}
+
 /// Formats a token in the form of the client library. Includes shards without writes: if a reshard replaces them, a watch that resumes must
 /// read their later changes, too.
 fn token_text(positions: &BTreeMap<ShardId, u64>) -> String {
@@ -241,6 +259,11 @@ async fn open(
             && routes.map().keyspaces.iter().all(|info| info.id != keyspace || info.name == name)
             && caller.check_range(routes.map(), keyspace, &range.start, range.end.as_deref()).is_ok()
     };
+    let Some(charge) = front.watches.try_acquire(1) else {
+        let text =
+            format!("this member has its limit of {} watches: use another, or fewer watches", front.watches.limit());
+        return Ok(ErrorFormat::Own.error(StatusCode::SERVICE_UNAVAILABLE, &text));
+    };
     let mut watch = front.store.watch(keyspace, span, from).hiding_pages(options.hides_pages);
     // Waits for the first event before the response starts, so that an error can still set the status.
     let first = match timeout_at(options.deadline, Box::pin(watch.next())).await {
@@ -253,7 +276,10 @@ async fn open(
     };
     let (chunks, body) = stream::body();
     let tasks = front.store.process().tasks.clone();
-    tasks.spawn(boxed(async move { write(&front, watch, first, format, &chunks, is_allowed).await }));
+    tasks.spawn(boxed(async move {
+        let _charge = charge;
+        write(&front, watch, first, format, &chunks, is_allowed).await;
+    }));
     Ok(format.response(body))
 }
 
@@ -272,22 +298,31 @@ async fn write(
     let mut next = Some(first);
     while is_allowed() {
         let mut text = String::new();
-        while let Some(event) = next.take() {
+        while let Some(mut event) = next.take() {
+            let large_value = take_large_value(&mut event);
             format.write(&mut text, event, format.token(&watch));
-            if text.len() < CHUNK_BYTES {
+            if let Some(value) = large_value {
+                let at = text.rfind(EMPTY_VALUE).expect("the event has an empty value");
+                let rest = text.split_off(at).split_off(EMPTY_VALUE.len());
+                let expected_bytes = value.len();
+                let field = tokio::select! { // `get` is cancel-safe
+                    biased;
+                    () = stop.cancelled() => return,
+                    () = chunks.closed() => return,
+                    field = Box::pin(front.watched_values.get(value, expected_bytes, value_field)) => field,
+                };
+                let start = std::mem::replace(&mut text, rest);
+                if chunks.send(Ok(start.into())).await.is_err() || chunks.send(Ok(field)).await.is_err() {
+                    return;
+                }
+            } else if text.len() < CHUNK_BYTES {
                 next = timeout(Duration::ZERO, watch.next()).await.ok().and_then(Result::ok); // only events that are ready
             }
         }
         if text.is_empty() {
             format.write_mark(&mut text, format.token(&watch));
         }
-        let text = Bytes::from(text);
-        let budgeted = front
-            .response_budget
-            .read_budgeted(Instant::now() + MEMORY_WAIT_MAX, || async { Ok::<_, Failure>((text.clone(), ())) });
-        let chunk = budgeted.await.map(|(text, ())| text).map_err(|failure| io::Error::other(failure.to_string()));
-        let is_refused = chunk.is_err();
-        if chunks.send(chunk).await.is_err() || is_refused {
+        if chunks.send(Ok(text.into())).await.is_err() {
             return;
         }
         next = tokio::select! { // `Watch::next` is cancel-safe

@@ -1,32 +1,21 @@
-//! Limits the memory of request bodies, over all connections of the process.
+//! Receives request bodies within the memory for them.
 //!
-//! A large body is read only after memory for all of it has been reserved, so that every body that is being read can be
-//! completed. A client that stops sending loses its reservation as soon as others wait for it.
+//! A large body is read only after memory for all of it has been charged, so that every body that is being read can be
+//! completed. A client that stops sending loses its charge as soon as others wait for it.
 
 use axum::body::{Body, HttpBody};
+use axum::http::{Request, header};
 use bytes::Bytes;
-use shkv_net::intake::{FREE_BYTES, SILENCE_MAX};
+use shkv_net::budget::{Charge, SILENCE_MAX};
 use shkv_proto::limits::VALUE_BYTES_MAX;
 use std::future::poll_fn;
-use std::pin::Pin;
-use std::sync::Arc;
-use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
-use tokio_util::task::TaskTracker;
+use std::pin::{Pin, pin};
+use std::time::Duration;
 
 /// Maximum size of a request body, equal to the maximum size of a value.
 pub(crate) const BODY_BYTES_MAX: usize = VALUE_BYTES_MAX;
-
-/// The memory for request bodies.
-#[derive(Clone, Debug)]
-pub(crate) struct BodyBudget {
-    free_kib: Arc<Semaphore>,
-    /// Counts the requests that wait for memory.
-    waiters: TaskTracker,
-}
-
-/// The memory for one body, which is released when this value is dropped. A small body needs none.
-#[derive(Debug)]
-pub(crate) struct Reservation(Option<(OwnedSemaphorePermit, TaskTracker)>);
+/// How long a refused request may continue to send its body.
+const DISCARD_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The reason why a body was not received.
 #[derive(Debug)]
@@ -39,50 +28,45 @@ pub(crate) enum ReceiveError {
     Invalid(axum::Error),
 }
 
-impl BodyBudget {
-    /// Creates a budget of this size.
-    pub(crate) fn new(bytes_max: usize) -> Self {
-        Self { free_kib: Arc::new(Semaphore::new(bytes_max >> 10)), waiters: TaskTracker::new() }
-    }
-
-    /// Waits for the memory of a body. Small bodies do not wait: the connection limit bounds them.
-    pub(crate) async fn reserve(&self, length: Option<usize>) -> Result<Reservation, AcquireError> {
-        let bytes = length.unwrap_or(BODY_BYTES_MAX);
-        if bytes <= FREE_BYTES {
-            return Ok(Reservation(None));
+/// Reads a body to its end. `length` is the announced one; a small body has no `charge`.
+pub(crate) async fn receive(
+    mut body: Body,
+    length: Option<usize>,
+    charge: Option<&Charge>,
+) -> Result<Bytes, ReceiveError> {
+    let mut received = Vec::new();
+    loop {
+        let chunk = match tokio::time::timeout(SILENCE_MAX, poll_fn(|cx| Pin::new(&mut body).poll_frame(cx))).await {
+            Ok(Some(frame)) => frame.map_err(ReceiveError::Invalid)?.into_data().unwrap_or_default(),
+            Ok(None) => return Ok(received.into()),
+            Err(_) if charge.is_some_and(|charge| charge.budget().has_waiters()) => return Err(ReceiveError::Stalled),
+            Err(_) => continue,
+        };
+        if received.is_empty() && Some(chunk.len()) == length {
+            return Ok(chunk);
         }
-        let _waiting = self.waiters.token();
-        let permit = self.free_kib.clone().acquire_many_owned(bytes.div_ceil(1024) as u32).await?;
-        Ok(Reservation(Some((permit, self.waiters.clone()))))
+        if received.len() + chunk.len() > BODY_BYTES_MAX {
+            return Err(ReceiveError::TooLarge);
+        }
+        received.reserve_exact(length.unwrap_or(0).saturating_sub(received.len()));
+        received.extend_from_slice(&chunk);
     }
 }
 
-impl Reservation {
-    /// Reads the body to its end.
-    pub(crate) async fn receive(&self, mut body: Body) -> Result<Bytes, ReceiveError> {
-        let (mut chunks, mut bytes) = (Vec::<Bytes>::new(), 0);
-        loop {
-            let chunk = match tokio::time::timeout(SILENCE_MAX, poll_fn(|cx| Pin::new(&mut body).poll_frame(cx))).await
-            {
-                Ok(Some(frame)) => frame.map_err(ReceiveError::Invalid)?.into_data().unwrap_or_default(),
-                Ok(None) if chunks.len() == 1 => return Ok(chunks.remove(0)),
-                Ok(None) => return Ok(chunks.concat().into()),
-                Err(_) if self.blocks_others() => return Err(ReceiveError::Stalled),
-                Err(_) => continue,
-            };
-            bytes += chunk.len();
-            if bytes > BODY_BYTES_MAX {
-                return Err(ReceiveError::TooLarge);
-            }
-            chunks.push(chunk);
+/// Reads and discards a body, up to the size limit. Closing the connection while the client still sends could discard
+/// the response before the client reads it.
+pub(crate) async fn discard<B: HttpBody<Data = Bytes>>(request: Request<B>) {
+    if request.headers().contains_key(header::EXPECT) {
+        return; // the client has sent none
+    }
+    let mut body = pin!(request.into_body());
+    let mut bytes_left = BODY_BYTES_MAX;
+    let discarding = async {
+        while let Some(Ok(frame)) = poll_fn(|cx| body.as_mut().poll_frame(cx)).await
+            && let Some(left) = bytes_left.checked_sub(frame.data_ref().map_or(0, Bytes::len))
+        {
+            bytes_left = left;
         }
-    }
-
-    /// A request that is served at once also counts as a waiter for a moment. One that is blocked takes all free
-    /// permits.
-    fn blocks_others(&self) -> bool {
-        self.0
-            .as_ref()
-            .is_some_and(|(permit, waiters)| !waiters.is_empty() && permit.semaphore().available_permits() == 0)
-    }
+    };
+    let _ = tokio::time::timeout(DISCARD_TIME_MAX, discarding).await; // the caller responds in any case
 }

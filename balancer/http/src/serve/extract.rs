@@ -6,7 +6,7 @@
 #![expect(clippy::disallowed_methods, reason = "a deadline counts from now")]
 
 use crate::Front;
-use crate::serve::body_budget::{BODY_BYTES_MAX, ReceiveError, Reservation};
+use crate::serve::body_budget::{self, BODY_BYTES_MAX, ReceiveError};
 use crate::serve::response::text_answer;
 use crate::serve::route::{RAW, Route};
 use axum::extract::{FromRequest, FromRequestParts, Request};
@@ -20,7 +20,7 @@ use percent_encoding::percent_decode_str;
 use serde::de::DeserializeOwned;
 use shkv_client::Consistency;
 use shkv_client::connection::RequestOptions;
-use shkv_net::memory::Pool;
+use shkv_net::budget::{Charge, FREE_BYTES};
 use shkv_proto::access::Caller;
 use shkv_proto::limits::DEADLINE_MS_MAX;
 use shkv_proto::{ShardId, token};
@@ -28,10 +28,9 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
-/// The message for a request that times out while it waits for memory.
+/// The message for a request that has got no memory in time.
 const NO_MEMORY: &str = "other requests use the memory for bodies: send fewer large ones at a time";
 /// Maximum memory of one parsed body.
 const PARSED_BYTES_MAX: usize = 192 << 20;
@@ -85,23 +84,23 @@ pub(crate) fn idempotency_key(headers: &HeaderMap) -> Option<&HeaderValue> {
 #[derive(Clone, Debug)]
 struct ReceivedBody(Arc<Mutex<Option<RawBody>>>);
 
-/// A request body. Holds the permits for its memory until it is dropped.
+/// A request body. Its memory is charged until it is dropped.
 #[derive(Debug)]
 pub(crate) struct RawBody {
     /// The uncompressed body. JSON has been converted to UTF-8.
     pub(crate) bytes: Bytes,
     /// Whether the JSON may contain an integer that does not fit into 64 bits.
     has_long_number: bool,
-    /// How long the client took to send the body.
+    /// How long the body took to get its memory, and to arrive.
     receive_time: Duration,
-    permit: BodyPermits,
+    charges: BodyCharges,
 }
 
-/// Permits for the memory of a body: one for the bytes, one for the parsed JSON.
+/// The memory of a body's bytes, unless it is small, and of its parsed JSON.
 #[derive(Debug)]
-pub(crate) struct BodyPermits {
-    _bytes: Reservation,
-    _parsed: OwnedSemaphorePermit,
+pub(crate) struct BodyCharges {
+    _bytes: Option<Charge>,
+    _parsed: Charge,
 }
 
 impl FromRequest<Front> for RawBody {
@@ -122,13 +121,23 @@ impl FromRequest<Front> for RawBody {
             return Err(too_large());
         }
         let is_json = Route::of(request.extensions()).body != RAW;
-        let stopping = || error_format.error(StatusCode::SERVICE_UNAVAILABLE, "the server is stopping");
-        let mut delay = NO_MEMORY;
+        let started = Instant::now();
+        let no_memory = || error_format.error(StatusCode::SERVICE_UNAVAILABLE, NO_MEMORY);
+        let mut charge = None;
+        let expected_bytes = content_length.unwrap_or(BODY_BYTES_MAX);
+        if expected_bytes > FREE_BYTES {
+            // A write that starts shortly before its client gives up would end with an unknown outcome.
+            let timeout = options_of(request.headers()).map_or(DEADLINE_DEFAULT, |options| options.deadline - started);
+            let Ok(granted) = timeout_at(started + timeout / 2, front.body_budget.acquire(expected_bytes)).await else {
+                Box::pin(body_budget::discard(request)).await;
+                return Err(no_memory());
+            };
+            charge = Some(granted);
+        }
+        let mut has_arrived = false;
         let reading = async {
-            let reservation = front.body_budget.reserve(content_length).await.map_err(|_| stopping())?;
-            let started = Instant::now();
-            delay = "the body takes too long to arrive";
-            let bytes = reservation.receive(request.into_body()).await.map_err(|error| match error {
+            let received = body_budget::receive(request.into_body(), content_length, charge.as_ref()).await;
+            let bytes = received.map_err(|error| match error {
                 ReceiveError::TooLarge => too_large(),
                 ReceiveError::Stalled => {
                     let text = "the body has stopped arriving, and other requests wait for its memory";
@@ -139,26 +148,27 @@ impl FromRequest<Front> for RawBody {
                     error_format.error(StatusCode::BAD_REQUEST, &text)
                 }
             })?;
-            delay = NO_MEMORY;
-            let receive_time = started.elapsed();
+            has_arrived = true;
+            charge.iter_mut().for_each(|charge| charge.set(bytes.len()));
             let bytes = if is_json { utf8(bytes) } else { bytes };
             if bytes.len() > BODY_BYTES_MAX {
                 return Err(too_large());
             }
             let ParseEstimate { bytes: parsed, has_long_number } =
                 if is_json { estimate(&bytes) } else { ParseEstimate::default() };
-            if parsed > PARSED_BYTES_MAX.min(Pool::HttpJson.bytes()) {
+            if parsed > PARSED_BYTES_MAX.min(front.json_budget.limit()) {
                 let text = "the body has too many parts: send it in several requests";
                 return Err(error_format.error(StatusCode::PAYLOAD_TOO_LARGE, text));
             }
-            // Permits for parsed bodies are always acquired after those for bytes, so that requests cannot deadlock.
-            let kib = parsed.div_ceil(1024) as u32;
-            let parsed = front.parsed_body_permits.clone().acquire_many_owned(kib).await.map_err(|_| stopping())?;
-            let permit = BodyPermits { _bytes: reservation, _parsed: parsed };
-            Ok(Self { bytes, has_long_number, receive_time, permit })
+            // This memory is always acquired after that of the bytes, so that requests cannot deadlock.
+            let charges = BodyCharges { _parsed: front.json_budget.acquire(parsed).await, _bytes: charge };
+            Ok(Self { bytes, has_long_number, receive_time: started.elapsed(), charges })
         };
-        let read = tokio::time::timeout(front.limits.body, reading).await;
-        read.map_err(|_| error_format.error(StatusCode::REQUEST_TIMEOUT, delay))?
+        match tokio::time::timeout(front.limits.body, reading).await {
+            Ok(read) => read,
+            Err(_) if has_arrived => Err(no_memory()),
+            Err(_) => Err(error_format.error(StatusCode::REQUEST_TIMEOUT, "the body takes too long to arrive")),
+        }
     }
 }
 
@@ -285,9 +295,9 @@ impl RawBody {
     }
 }
 
-/// A request body that was parsed as JSON, and the permits for its memory.
+/// A request body that was parsed as JSON, and its memory.
 #[derive(Debug)]
-pub(crate) struct JsonBody<T>(pub(crate) T, pub(crate) BodyPermits);
+pub(crate) struct JsonBody<T>(pub(crate) T, pub(crate) BodyCharges);
 
 impl<T: DeserializeOwned> FromRequest<Front> for JsonBody<T> {
     type Rejection = Response;
@@ -296,7 +306,7 @@ impl<T: DeserializeOwned> FromRequest<Front> for JsonBody<T> {
         let error_format = Route::of(request.extensions()).error_format;
         let raw = RawBody::from_request(request, front).await?;
         match raw.json() {
-            Ok(body) => Ok(Self(body, raw.permit)),
+            Ok(body) => Ok(Self(body, raw.charges)),
             Err(text) => Err(error_format.error(StatusCode::BAD_REQUEST, &text)),
         }
     }

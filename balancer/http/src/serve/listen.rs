@@ -1,7 +1,7 @@
 //! The HTTP listener: limits connections, accepts TLS, and shuts down gracefully.
 
 use crate::api::health;
-use crate::serve::middleware::{ConnectionLimit, HttpService};
+use crate::serve::middleware::HttpService;
 use crate::serve::response::ErrorFormat;
 use crate::serve::response_budget::ResponseBudget;
 use crate::serve::route::Access;
@@ -15,17 +15,18 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use shkv_net::admission;
+use shkv_net::budget::Budget;
 use shkv_net::platform::is_simulated;
 use shkv_net::platform::net::{TcpListener, TcpStream, is_remote};
 use shkv_net::task::boxed;
 use shkv_net::tls::{Stream, WebTls};
+use shkv_net::{admission, member};
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
-use tokio::sync::{Semaphore, SetOnce};
+use tokio::sync::SetOnce;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -43,7 +44,7 @@ const CLUSTER_WAIT_MAX: Duration = Duration::from_secs(10);
 pub(crate) struct Endpoint {
     routes: SetOnce<HttpService>,
     limits: HttpLimits,
-    free_connections: Arc<Semaphore>,
+    connections: Budget,
     response_budget: ResponseBudget,
     /// TLS settings; `None` for plain HTTP.
     tls: Option<Arc<WebTls>>,
@@ -53,13 +54,13 @@ impl Endpoint {
     /// Creates an endpoint without routes. It answers health checks; other requests wait for [`Endpoint::open`], up to
     /// [`CLUSTER_WAIT_MAX`].
     pub(crate) fn new(limits: HttpLimits, response_budget: ResponseBudget, tls: Option<Arc<WebTls>>) -> Arc<Self> {
-        let free_connections = Arc::new(Semaphore::new(limits.connections));
-        Arc::new(Self { routes: SetOnce::new(), limits, free_connections, response_budget, tls })
+        let connections = member::new_budget("HTTP connections", limits.connections);
+        Arc::new(Self { routes: SetOnce::new(), limits, connections, response_budget, tls })
     }
 
     /// Sets the routes, and wakes the requests that wait for them.
     pub(crate) fn open(&self, front: Front) {
-        let _ = self.routes.set(router(front, self.free_connections.clone())); // fails only on a second call, which does not happen
+        let _ = self.routes.set(router(front, self.connections.clone())); // fails only on a second call, which does not happen
     }
 
     /// Accepts TLS if the client starts a handshake. Also returns whether the connection is exposed, which means that it is unencrypted and
@@ -107,13 +108,16 @@ pub(crate) async fn serve(
 ) {
     loop {
         let report = |error| tracing::warn!(%error, "cannot accept an HTTP connection");
-        let accepted = admission::accept(&listener, endpoint.free_connections.clone().acquire_owned(), report);
-        let Some((stream, permit)) = close.run_until_cancelled(accepted).await else { return };
+        let accepted =
+            admission::accept(&listener, endpoint.connections.until_below(endpoint.limits.connections), report);
+        let Some((stream, ())) = close.run_until_cancelled(accepted).await else { return };
+        let mut charge = endpoint.connections.charge();
+        charge.set(1);
         // Each connection has its own child tokens: every poll of a connection locks its tokens, so shared ones would be contended.
         let (endpoint, close, kill) = (endpoint.clone(), close.child_token(), kill.child_token());
         let _ = stream.set_nodelay(true); // reduces latency; the connection also works without it
         tasks.spawn(boxed(async move {
-            let _permit = permit;
+            let _charge = charge;
             kill.run_until_cancelled(Box::pin(serve_connection(stream, endpoint, close))).await;
         }));
     }
@@ -126,10 +130,8 @@ async fn serve_connection(stream: TcpStream, endpoint: Arc<Endpoint>, close: Can
         Some(Err(error)) => return tracing::debug!(%error, "an HTTP connection was not opened"),
         None => return,
     };
-    let connection_limit =
-        ConnectionLimit { free: endpoint.free_connections.clone(), connections_max: endpoint.limits.connections };
     let (mut stream, phase) =
-        TimedStream::new(stream, endpoint.limits, connection_limit, endpoint.response_budget.clone());
+        TimedStream::new(stream, endpoint.limits, endpoint.connections.clone(), endpoint.response_budget.clone());
     let mut builder = http1::Builder::new();
     builder.header_read_timeout(None).max_headers(HEADERS_MAX); // `TimedStream` has its own timeouts
     // Some clients, such as nc and socat, close their sending side after the request and still wait for the response. A client that has

@@ -4,7 +4,7 @@
 #![expect(clippy::disallowed_methods, reason = "measures how long a request takes")]
 
 use crate::serve::authorization;
-use crate::serve::body_budget::BODY_BYTES_MAX;
+use crate::serve::body_budget;
 use crate::serve::conditions;
 use crate::serve::cross_origin::OriginGuard;
 use crate::serve::normalize_path::{self, ENCODED_ROW_PATHS};
@@ -22,8 +22,10 @@ use axum::routing::{MethodRouter, any};
 use bytes::Bytes;
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
+use rand::RngExt;
 use shkv_net::access::Keyring;
-use shkv_net::platform::is_simulated;
+use shkv_net::budget::Budget;
+use shkv_net::platform;
 use shkv_proto::limits::KEY_BYTES_MAX;
 use std::any::Any;
 use std::fmt;
@@ -33,8 +35,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
-use std::time::Duration;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tower_http::compression::predicate::{NotForContentType, Predicate as _, SizeAbove};
 use tower_http::compression::{CompressionLayer, CompressionLevel};
@@ -51,23 +51,10 @@ const NOT_EVENTS: NotForContentType = NotForContentType::const_new("text/event-s
 const NOT_LINES: NotForContentType = NotForContentType::const_new("application/x-ndjson");
 /// If less than 1/`SPARE_DIVISOR` of the connection limit is free, connections are closed after their response.
 const SPARE_DIVISOR: usize = 8;
-/// How long a refused request may continue to send its body.
-const DRAIN_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The connection limit of a listener.
-#[derive(Clone, Debug)]
-pub(crate) struct ConnectionLimit {
-    /// A permit for each connection that may still be opened.
-    pub(crate) free: Arc<Semaphore>,
-    /// The maximum number of connections.
-    pub(crate) connections_max: usize,
-}
-
-impl ConnectionLimit {
-    /// Returns whether the limit is nearly reached.
-    pub(crate) fn is_nearly_full(&self) -> bool {
-        self.free.available_permits() < self.connections_max / SPARE_DIVISOR
-    }
+/// Returns whether a listener's limit on connections is nearly reached.
+pub(crate) fn is_nearly_full(connections: &Budget) -> bool {
+    connections.used() > connections.limit() - connections.limit() / SPARE_DIVISOR
 }
 
 /// Calls the handler of a route with the state that it needs.
@@ -84,8 +71,8 @@ pub struct HttpService {
     /// limit it.
     decompressing: TowerToHyperService<MethodRouter>,
     ids: RequestIds,
-    /// The connection limit of the listener.
-    connection_limit: ConnectionLimit,
+    /// The connections of the listener.
+    connections: Budget,
     guard: OriginGuard,
     /// Verifies access tokens; `None` if the cluster is open.
     keyring: Option<Arc<Keyring>>,
@@ -115,7 +102,7 @@ impl HttpService {
     pub(crate) fn new(
         table: &'static Table,
         dispatch: Dispatch,
-        connection_limit: ConnectionLimit,
+        connections: Budget,
         guard: OriginGuard,
         keyring: Option<Arc<Keyring>>,
         response_budget: ResponseBudget,
@@ -136,8 +123,8 @@ impl HttpService {
             dispatch,
             decompressing: TowerToHyperService::new(compressing.clone().layer(RequestDecompressionLayer::new())),
             compressing: TowerToHyperService::new(compressing),
-            ids: RequestIds { first: if is_simulated() { 0 } else { rand::random() }, next: AtomicU64::new(0) },
-            connection_limit,
+            ids: RequestIds { first: platform::rng().random(), next: AtomicU64::new(0) },
+            connections,
             guard,
             keyring,
             response_budget,
@@ -168,12 +155,7 @@ impl HttpService {
         let cors_headers = self.guard.cors_headers(&route, uri.path(), request.headers());
         let mut answer = match (self.check(&route, &mut request), allow) {
             (Err(refusal), _) => {
-                // Reads the body first: closing the connection while the client still sends could discard the response before the client
-                // reads it.
-                let expects_continue = request.headers().contains_key(header::EXPECT);
-                if !expects_continue {
-                    let _ = tokio::time::timeout(DRAIN_TIME_MAX, discard_body(request.into_body())).await; // responds even on timeout
-                }
+                body_budget::discard(request).await;
                 *refusal
             }
             (Ok(_), _) if let Some(answer) = self.guard.preflight(&route, &method, uri.path(), request.headers()) => {
@@ -208,7 +190,7 @@ impl HttpService {
         if let Some(id) = id {
             answer.headers_mut().insert(HeaderName::from_static(REQUEST_ID), id);
         }
-        if self.connection_limit.is_nearly_full() {
+        if is_nearly_full(&self.connections) {
             // Closes the connection to make room for clients that wait.
             answer.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
@@ -255,17 +237,6 @@ impl HttpService {
         };
         let Ok(answer) = layers.call(request).await;
         answer
-    }
-}
-
-/// Reads and discards a body, up to the size limit.
-async fn discard_body<B: HttpBody<Data = Bytes>>(body: B) {
-    let (mut body, mut bytes_left) = (pin!(body), BODY_BYTES_MAX);
-    while let Some(Ok(frame)) = poll_fn(|cx| body.as_mut().poll_frame(cx)).await {
-        bytes_left = bytes_left.saturating_sub(frame.data_ref().map_or(0, Bytes::len));
-        if bytes_left == 0 {
-            return;
-        }
     }
 }
 
@@ -339,7 +310,7 @@ mod tests {
         let service = HttpService::new(
             &GET_ROUTES,
             Arc::new(|route, _| Box::pin(respond(route.path))),
-            ConnectionLimit { free: Arc::new(Semaphore::new(9)), connections_max: 9 },
+            Budget::new("connections", 9),
             OriginGuard::default(),
             None,
             ResponseBudget::new(1 << 20),

@@ -1,7 +1,7 @@
 //! Limits the memory of responses that clients have not read yet, over all connections of the process. Otherwise thousands of slow readers
 //! could exhaust the memory.
 //!
-//! Every response larger than [`SMALL_BYTES`] holds permits for its size until its last byte has been sent or the connection is closed:
+//! Every response larger than [`FREE_BYTES`] is charged until its last byte has been sent or the connection is closed:
 //! * Data that can be read again, such as a value or a page of a long response, is dropped if memory is exhausted, and read again
 //!   when memory is free ([`ResponseBudget::read_budgeted`]).
 //! * A response that is assembled from many rows acquires memory as it grows, and fails immediately if none is left ([`BudgetedText`]).
@@ -17,59 +17,33 @@ use axum::response::Response;
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use serde::Serialize;
-use shkv_proto::message::{Failure, RefusalCode};
+use shkv_net::budget::{Budget, Charge, FREE_BYTES};
+use shkv_net::member;
+use shkv_net::memory::Pool;
+use shkv_proto::message::Failure;
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
-/// If less than 1/`SPARE_DIVISOR` of the memory is free, clients that do not read are disconnected early. As a result, a response that
-/// needs at most this fraction of the budget is refused for no more than a few seconds.
-const SPARE_DIVISOR: usize = 2;
 /// Responses to completed writes have an additional reserve of 1/`WRITE_RESERVE_DIVISOR` of the budget, because such writes can no longer
 /// be refused. The reserve is used when the budget is exhausted.
 const WRITE_RESERVE_DIVISOR: usize = 4;
-/// Responses up to this size are not counted. The connection limit bounds them.
-const SMALL_BYTES: usize = 64 << 10;
 /// Size from which a chunk of a [`BudgetedText`] is closed. It is just below 64 KiB, where the buffer would usually double.
 const CHUNK_BYTES: usize = 56 << 10;
 
 /// The memory budget for responses, shared by all listeners of a process.
 #[derive(Clone, Debug)]
 pub(crate) struct ResponseBudget {
-    kib_max: usize,
-    /// Free memory in KiB.
-    free: Arc<Semaphore>,
-    /// Free memory of the reserve for completed writes, in KiB.
-    write_reserve: Arc<Semaphore>,
+    budget: Budget,
+    /// The reserve for completed writes.
+    write_reserve: Budget,
 }
 
-/// Marks a response whose body already holds its permits.
+/// Marks a response whose body is charged already.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct HasPermits;
-
-/// A chunk of a response with its permits, which are released after its last byte has been sent.
-struct BudgetedBytes {
-    bytes: Bytes,
-    _permit: OwnedSemaphorePermit,
-}
-
-impl AsRef<[u8]> for BudgetedBytes {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
-fn with_permits(bytes: Bytes, permit: OwnedSemaphorePermit) -> Bytes {
-    Bytes::from_owner(BudgetedBytes { bytes, _permit: permit })
-}
-
-fn kib(bytes: usize) -> u32 {
-    bytes.div_ceil(1024) as u32
-}
+pub(crate) struct IsCharged;
 
 fn exhausted() -> Failure {
     let text = "too many large responses are still unread by clients: read them, request less at once, or retry later";
@@ -79,40 +53,27 @@ fn exhausted() -> Failure {
 impl ResponseBudget {
     /// Creates a budget of this size.
     pub(crate) fn new(bytes_max: usize) -> Self {
-        let kib_max = bytes_max >> 10;
-        let [free, write_reserve] = [kib_max, kib_max / WRITE_RESERVE_DIVISOR].map(|kib| Arc::new(Semaphore::new(kib)));
-        Self { kib_max, free, write_reserve }
+        let budget = |bytes| member::new_budget(Pool::HttpResponses.name(), bytes);
+        Self { budget: budget(bytes_max), write_reserve: budget(bytes_max / WRITE_RESERVE_DIVISOR) }
     }
 
-    /// Returns whether memory is so scarce that other responses may soon be refused.
-    pub(crate) fn is_scarce(&self) -> bool {
-        self.free.available_permits() < self.kib_max / SPARE_DIVISOR
+    /// Returns the budget without the reserve. While it is scarce, clients that do not read are disconnected early.
+    pub(crate) fn budget(&self) -> &Budget {
+        &self.budget
     }
 
-    fn try_acquire(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Failure> {
-        self.free.clone().try_acquire_many_owned(kib(bytes)).map_err(|_| exhausted())
-    }
-
-    /// Acquires memory for the response to a completed write, from the reserve if necessary.
-    fn try_acquire_for_write(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Failure> {
-        let permit = self.try_acquire(bytes).or_else(|_| self.write_reserve.clone().try_acquire_many_owned(kib(bytes)));
-        permit.map_err(|_| {
-            Failure::unknown("no memory for the response: too many large responses are still unread by clients")
-        })
-    }
-
-    /// Attaches permits to `bytes`, taking them from `remaining` if it holds enough. Returns `false` if there is not enough memory.
-    fn try_attach(&self, bytes: &mut Bytes, remaining: &mut Option<OwnedSemaphorePermit>) -> bool {
-        if bytes.len() <= SMALL_BYTES {
-            return true;
+    /// Charges a response. That to a completed write can use the reserve.
+    fn try_acquire(&self, bytes: usize, is_completed_write: bool) -> Result<Charge, Failure> {
+        match self.budget.try_acquire(bytes) {
+            Some(charge) => Ok(charge),
+            None if is_completed_write => self.write_reserve.try_acquire(bytes).ok_or_else(|| {
+                Failure::unknown("no memory for the response: too many large responses are still unread by clients")
+            }),
+            None => Err(exhausted()),
         }
-        let permit = remaining.take().and_then(|mut remaining| remaining.split(kib(bytes.len()) as usize));
-        let Some(permit) = permit.or_else(|| self.try_acquire(bytes.len()).ok()) else { return false };
-        *bytes = with_permits(std::mem::take(bytes), permit);
-        true
     }
 
-    /// Calls `read` and attaches permits to the bytes that it returns. If there is not enough memory, drops the result, waits for memory
+    /// Calls `read` and charges the bytes that it returns. If there is not enough memory, drops the result, waits for memory
     /// and calls `read` again.
     ///
     /// # Errors
@@ -122,40 +83,27 @@ impl ResponseBudget {
         E: From<Failure>,
         F: Future<Output = Result<(Bytes, T), E>>,
     {
-        let mut remaining = None;
+        let mut charge = self.budget.charge();
         loop {
-            let (mut bytes, value) = read().await?;
-            if self.try_attach(&mut bytes, &mut remaining) {
+            let (bytes, value) = read().await?;
+            let needed = bytes.len();
+            if needed <= FREE_BYTES {
                 return Ok((bytes, value));
             }
-            let needed = bytes.len();
-            drop((bytes, value));
-            remaining = Some(self.acquire(needed, deadline).await?);
+            if charge.try_set(needed) {
+                return Ok((charge.attach(bytes), value));
+            }
+            drop((bytes, value, charge));
+            charge = timeout_at(deadline, self.budget.acquire(needed)).await.map_err(|_| exhausted())?;
         }
     }
 
-    /// Attaches permits to a value, without waiting. For responses with many values.
+    /// Charges a value, without waiting. For responses with many values.
     ///
     /// # Errors
     /// [`Failure::Busy`] if there is not enough memory.
-    pub(crate) fn attach(&self, mut value: Bytes) -> Result<Bytes, Failure> {
-        if self.try_attach(&mut value, &mut None) { Ok(value) } else { Err(exhausted()) }
-    }
-
-    /// Waits for memory.
-    ///
-    /// # Errors
-    /// [`Failure::Busy`] if there was not enough memory before the deadline.
-    pub(crate) async fn acquire(&self, bytes: usize, deadline: Instant) -> Result<OwnedSemaphorePermit, Failure> {
-        if kib(bytes) as usize > self.kib_max {
-            let text =
-                format!("the response has {bytes} bytes, more than --balancer-memory-bytes leaves for all of them");
-            return Err(Failure::refusal(RefusalCode::ValueTooLarge, text)); // waiting would also stop all later responses
-        }
-        match timeout_at(deadline, self.free.clone().acquire_many_owned(kib(bytes))).await {
-            Ok(Ok(permit)) => Ok(permit),
-            Ok(Err(_)) | Err(_) => Err(exhausted()),
-        }
+    pub(crate) fn attach(&self, value: Bytes) -> Result<Bytes, Failure> {
+        if value.len() <= FREE_BYTES { Ok(value) } else { Ok(self.try_acquire(value.len(), false)?.attach(value)) }
     }
 
     /// Returns an empty response text.
@@ -167,24 +115,23 @@ impl ResponseBudget {
     /// unknown outcome.
     pub(crate) fn admit(&self, method: &Method, error_format: ErrorFormat, mut answer: Response) -> Response {
         let bytes = answer.body().size_hint().exact().and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(0);
-        if bytes <= SMALL_BYTES || answer.extensions().get::<HasPermits>().is_some() {
+        if bytes <= FREE_BYTES || answer.extensions().get::<IsCharged>().is_some() {
             return answer;
         }
-        let permit = if method.is_safe() { self.try_acquire(bytes) } else { self.try_acquire_for_write(bytes) };
-        match permit {
-            Ok(permit) => {
-                answer.extensions_mut().insert(HasPermits);
-                answer.map(|body| Body::new(AdmittedBody { body, permit }))
+        match self.try_acquire(bytes, !method.is_safe()) {
+            Ok(charge) => {
+                answer.extensions_mut().insert(IsCharged);
+                answer.map(|body| Body::new(AdmittedBody { body, charge }))
             }
             Err(failure) => error_format.failure(&failure),
         }
     }
 }
 
-/// A body whose permits were acquired for its full size. Each chunk takes its share of the permits and releases it once it is sent.
+/// A body that is charged with its full size. Each chunk takes its share of the charge, and returns it once it is sent.
 struct AdmittedBody {
     body: Body,
-    permit: OwnedSemaphorePermit,
+    charge: Charge,
 }
 
 impl HttpBody for AdmittedBody {
@@ -192,15 +139,8 @@ impl HttpBody for AdmittedBody {
     type Error = axum::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        Pin::new(&mut self.body).poll_frame(cx).map_ok(|frame| {
-            frame.map_data(|bytes| {
-                let part = self.permit.num_permits().min(kib(bytes.len()) as usize);
-                match self.permit.split(part) {
-                    Some(permit) => with_permits(bytes, permit),
-                    None => bytes,
-                }
-            })
-        })
+        let polled = Pin::new(&mut self.body).poll_frame(cx);
+        polled.map_ok(|frame| frame.map_data(|bytes| self.charge.split(bytes.len()).attach(bytes)))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -213,13 +153,13 @@ impl HttpBody for AdmittedBody {
 }
 
 /// A response text that is completed before it is sent, so that an error can still change the status code. All chunks except the open one
-/// hold permits.
+/// are charged.
 #[derive(Debug)]
 pub(crate) struct BudgetedText {
     budget: ResponseBudget,
     /// Whether the response is for a write that may have been applied.
     is_completed_write: bool,
-    /// Closed chunks, with their permits.
+    /// Closed chunks, with their charges.
     chunks: VecDeque<Bytes>,
     /// The open chunk; shorter than [`CHUNK_BYTES`] between calls.
     open: Vec<u8>,
@@ -267,13 +207,8 @@ impl BudgetedText {
         if self.open.capacity() > self.open.len() / 4 * 5 {
             self.open.shrink_to_fit();
         }
-        let bytes = self.open.capacity();
-        let permit = if self.is_completed_write {
-            self.budget.try_acquire_for_write(bytes)
-        } else {
-            self.budget.try_acquire(bytes)
-        }?;
-        self.chunks.push_back(with_permits(std::mem::take(&mut self.open).into(), permit));
+        let charge = self.budget.try_acquire(self.open.capacity(), self.is_completed_write)?;
+        self.chunks.push_back(charge.attach(std::mem::take(&mut self.open).into()));
         Ok(())
     }
 
@@ -282,7 +217,7 @@ impl BudgetedText {
         self.chunks.push_back(self.open.into());
         let bytes = self.chunks.iter().map(Bytes::len).sum();
         let mut answer = json_bytes(status, Body::new(TextBody { chunks: self.chunks, bytes }));
-        answer.extensions_mut().insert(HasPermits);
+        answer.extensions_mut().insert(IsCharged);
         answer
     }
 }
@@ -338,13 +273,13 @@ mod tests {
         while let Ok(value) = value(&budget, Instant::now()).await {
             taken.push(value);
         }
-        assert!(taken.len() == 16 && budget.is_scarce());
+        assert!(taken.len() == 16 && budget.budget.is_scarce());
         let (next, ()) = tokio::join!(value(&budget, soon()), async { drop(taken.pop()) });
         taken.push(next.unwrap());
         assert!(budget.attach(Bytes::from(vec![7; 1 << 20])).is_err());
         assert_eq!(budget.attach(Bytes::from_static(b"small")).unwrap(), "small");
         drop(taken);
-        assert!(!budget.is_scarce());
+        assert!(!budget.budget.is_scarce());
     }
 
     #[tokio::test]
@@ -368,11 +303,11 @@ mod tests {
         // A response holds its memory until it has been read.
         let complete = texts.pop().unwrap();
         texts.clear();
-        let free = budget.free.available_permits();
+        let used = budget.budget.used();
         let answer = complete.answer(StatusCode::OK);
         assert_eq!(answer.body().size_hint().exact(), Some(100 * (row.len() as u64 + 2)));
         let body = to_bytes(answer.into_body(), usize::MAX).await.unwrap();
-        assert!(free < KIB_MAX && budget.free.available_permits() == KIB_MAX);
+        assert!(used > 0 && budget.budget.used() == 0);
         assert!(body.starts_with(b"\"rr") && body.len() == 100 * (row.len() + 2));
     }
 
@@ -381,12 +316,12 @@ mod tests {
         let budget = ResponseBudget::new(BUDGET_KIB_MAX << 10);
         let long = || json_bytes(StatusCode::OK, vec![b' '; 1 << 20]);
         let answer = budget.admit(&Method::GET, ErrorFormat::Own, long());
-        assert_eq!((answer.status(), budget.free.available_permits()), (StatusCode::OK, BUDGET_KIB_MAX - 1024));
+        assert_eq!((answer.status(), budget.budget.used()), (StatusCode::OK, 1 << 20));
         let body = to_bytes(answer.into_body(), usize::MAX).await.unwrap();
         assert_eq!(body.len(), 1 << 20);
         drop(body);
-        assert_eq!(budget.free.available_permits(), BUDGET_KIB_MAX);
-        let _all = budget.try_acquire(BUDGET_KIB_MAX << 10).unwrap();
+        assert_eq!(budget.budget.used(), 0);
+        let _all = budget.try_acquire(BUDGET_KIB_MAX << 10, false).unwrap();
         let mut done = budget.text().for_completed_write(true);
         let refused = (0..100).find_map(|_| done.json(&"r".repeat(1 << 20)).err());
         assert!(matches!(refused, Some(Failure::Unknown { .. })), "{refused:?}");

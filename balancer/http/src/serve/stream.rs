@@ -2,7 +2,7 @@
 
 use crate::Front;
 use crate::serve::response::json_bytes;
-use crate::serve::response_budget::{HasPermits, ResponseBudget};
+use crate::serve::response_budget::{IsCharged, ResponseBudget};
 use axum::body::{Body, HttpBody};
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -48,7 +48,7 @@ pub(crate) async fn paged<P: Pages>(
     let (text, rest) = front.response_budget.read_budgeted(options.deadline, || pages.page(options)).await?;
     let Some(rest) = rest else {
         let mut answer = json_bytes(status, text);
-        answer.extensions_mut().insert(HasPermits);
+        answer.extensions_mut().insert(IsCharged);
         return Ok(answer);
     };
     let (sender, body) = body();

@@ -7,8 +7,9 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock")]
 
 use crate::HttpLimits;
-use crate::serve::middleware::ConnectionLimit;
+use crate::serve::middleware::is_nearly_full;
 use crate::serve::response_budget::ResponseBudget;
+use shkv_net::budget::Budget;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -50,7 +51,7 @@ pub(crate) struct TimedStream<S> {
     stream: S,
     phase: Arc<ConnectionPhase>,
     limits: HttpLimits,
-    connection_limit: ConnectionLimit,
+    connections: Budget,
     response_budget: ResponseBudget,
     reading: WaitTimer,
     writing: WaitTimer,
@@ -98,7 +99,7 @@ impl<S> TimedStream<S> {
     pub(crate) fn new(
         stream: S,
         limits: HttpLimits,
-        connection_limit: ConnectionLimit,
+        connections: Budget,
         response_budget: ResponseBudget,
     ) -> (Self, Arc<ConnectionPhase>) {
         let phase = Arc::new(ConnectionPhase(AtomicU8::new(HEAD)));
@@ -108,7 +109,7 @@ impl<S> TimedStream<S> {
             stream,
             phase: phase.clone(),
             limits,
-            connection_limit,
+            connections,
             response_budget,
             reading,
             writing,
@@ -143,7 +144,7 @@ impl<S> TimedStream<S> {
             };
             match phase {
                 HEAD => return Poll::Ready(Err(late("the head of a request"))),
-                _ if waited >= idle || self.connection_limit.is_nearly_full() => return Poll::Ready(Ok(())),
+                _ if waited >= idle || is_nearly_full(&self.connections) => return Poll::Ready(Ok(())),
                 _ => {} // checks again after another step
             }
         }
@@ -153,7 +154,7 @@ impl<S> TimedStream<S> {
         let timeout = self.limits.answer;
         loop {
             let waited = ready!(self.writing.poll(cx, BUSY, STALLED_MAX.min(timeout)));
-            if waited >= timeout || self.response_budget.is_scarce() {
+            if waited >= timeout || self.response_budget.budget().is_scarce() {
                 return Poll::Ready(Err(late("reading the response")));
             }
         }
@@ -238,7 +239,6 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TimedStream<S> {
 mod tests {
     use super::*;
     use tokio::io::AsyncWriteExt;
-    use tokio::sync::Semaphore;
 
     /// A connection whose client does not read.
     struct Stalled;
@@ -260,8 +260,8 @@ mod tests {
     #[tokio::test]
     async fn shutdown_of_stalled_connection_times_out() {
         let limits = HttpLimits { answer: Duration::from_millis(10), ..HttpLimits::default() };
-        let connection_limit = ConnectionLimit { free: Arc::new(Semaphore::new(1)), connections_max: 1 };
-        let (mut stream, _) = TimedStream::new(Stalled, limits, connection_limit, ResponseBudget::new(1 << 20));
+        let connections = Budget::new("connections", 1);
+        let (mut stream, _) = TimedStream::new(Stalled, limits, connections, ResponseBudget::new(1 << 20));
         let closed = tokio::time::timeout(Duration::from_secs(20), stream.shutdown()).await.unwrap();
         assert_eq!(closed.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }

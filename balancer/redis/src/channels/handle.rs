@@ -17,32 +17,29 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
+use shkv_net::budget::Budget;
+use shkv_net::member;
 use shkv_net::memory::Pool;
 use shkv_net::task::boxed;
 use shkv_proto::access::Caller;
 use shkv_proto::message::Failure;
 use shkv_proto::slots::slot_of;
 use std::sync::Arc;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout_at;
 
 /// Size that is counted for a request besides its messages.
 const REQUEST_BYTES: usize = 256;
-
-/// Returns the size of the queue. Even with little memory, the largest message finds room beside others.
-fn queue_bytes_max() -> usize {
-    Pool::RedisMessages.bytes().max(2 * COMMAND_BYTES_MAX)
-}
 
 /// The channels of a cluster. Clones share the hub, which ends when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub(crate) struct Channels {
     requests: mpsc::UnboundedSender<Request>,
     directory: Arc<Mutex<Directory>>,
-    queued_bytes: Arc<Semaphore>,
+    queued_bytes: Budget,
     pub(super) unsent_events: Arc<Mutex<UnsentEvents>>,
     /// A permit for each byte of the pool that is not used.
-    pub(crate) subscription_bytes: Arc<Semaphore>,
+    pub(crate) subscription_bytes: Budget,
 }
 
 impl Subscribers for Mutex<Directory> {
@@ -64,9 +61,13 @@ impl Channels {
         Self {
             requests,
             directory: Arc::default(),
-            queued_bytes: Arc::new(Semaphore::new(queue_bytes_max())),
+            // Even with little memory, the largest message finds room beside others.
+            queued_bytes: member::new_budget(
+                Pool::RedisMessages.name(),
+                Pool::RedisMessages.bytes().max(2 * COMMAND_BYTES_MAX),
+            ),
             unsent_events: Arc::default(),
-            subscription_bytes: Arc::new(Semaphore::new(Pool::RedisSubscriptions.bytes())),
+            subscription_bytes: Pool::RedisSubscriptions.new_budget(),
         }
     }
 
@@ -79,8 +80,7 @@ impl Channels {
     ) -> impl Future<Output = Result<Vec<i64>, Failure>> + Send + use<> {
         let queued = self.queue(messages);
         // These messages and the earlier ones are written, and then read.
-        let queued_bytes = queue_bytes_max() - self.queued_bytes.available_permits();
-        let deadline = options.deadline + time_for_size(0, 2 * queued_bytes);
+        let deadline = options.deadline + time_for_size(0, 2 * self.queued_bytes.used());
         async move {
             let mut receivers = vec![];
             let parts = queued?;
@@ -104,8 +104,8 @@ impl Channels {
         messages: Vec<Message>,
     ) -> Result<Vec<impl Future<Output = Result<Vec<i64>, Failure>> + use<>>, Failure> {
         let bytes = REQUEST_BYTES + messages.iter().map(Message::bytes).sum::<usize>();
-        let permit = self.queued_bytes.clone().try_acquire_many_owned(u32::try_from(bytes).unwrap_or(u32::MAX));
-        let permit = Arc::new(permit.map_err(|_| interrupted("has too many queued messages"))?);
+        let charge = self.queued_bytes.try_acquire(bytes);
+        let charge = Arc::new(charge.ok_or_else(|| interrupted("has too many queued messages"))?);
         let (mut messages, mut results) = (messages.into_iter().peekable(), vec![]);
         while results.is_empty() || messages.peek().is_some() {
             let (mut part, mut bytes) = (vec![], 0);
@@ -113,7 +113,7 @@ impl Channels {
                 bytes += message.bytes();
                 part.push(message);
             }
-            results.push(self.send(Operation::Publish(part, permit.clone())));
+            results.push(self.send(Operation::Publish(part, charge.clone())));
         }
         Ok(results)
     }

@@ -22,6 +22,7 @@ use shkv_client::Check;
 use shkv_client::change_stream::ChangesPage;
 use shkv_client::connection::{Op, RequestOptions};
 use shkv_client::store::Store;
+use shkv_net::budget::Charge;
 use shkv_net::distance::PeerTime;
 use shkv_net::platform;
 use shkv_proto::limits::VALUE_BYTES_MAX;
@@ -31,7 +32,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 /// Duration of a lease. The subscribers of a killed balancer without a node are counted for this long.
@@ -57,7 +58,7 @@ const ORPHANS_PER_BATCH_MAX: usize = 250;
 #[derive(Debug)]
 pub(super) enum Operation {
     /// Publishes messages; without any, only brings the directory up to date. The permit limits the size of the queue.
-    Publish(Vec<Message>, #[expect(dead_code, reason = "held until the request is dropped")] Arc<OwnedSemaphorePermit>),
+    Publish(Vec<Message>, #[expect(dead_code, reason = "held until the request is dropped")] Arc<Charge>),
     /// Changes subscriptions.
     Subscribe(SubscriptionChange),
     /// Changes the setting `notify-keyspace-events`.

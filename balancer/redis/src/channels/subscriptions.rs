@@ -11,7 +11,7 @@ use super::subscriber::{Identity, Output, Subscriber, check_channel, confirmatio
 use crate::resp::reply::Reply;
 use crate::tracking;
 use bytes::{Bytes, BytesMut};
-use shkv_net::memory::Pool;
+use shkv_net::budget::Charge;
 use shkv_proto::message::Failure;
 use std::collections::{BTreeSet, VecDeque};
 use std::pin::Pin;
@@ -61,6 +61,8 @@ pub(crate) struct Subscriptions {
     /// The topics of those commands.
     refused: Vec<Topic>,
     is_listening: bool,
+    /// The memory of `names`.
+    memory: Charge,
     /// Number of the names that keyspace events of database 0 may match.
     event_topics: usize,
 }
@@ -69,6 +71,7 @@ impl Subscriptions {
     /// Creates the state of the connection `id`, without subscriptions.
     pub(crate) fn new(channels: Channels, id: u64, identity: Identity, output: Weak<dyn Output>) -> Self {
         Self {
+            memory: channels.subscription_bytes.charge(),
             channels,
             subscriber: Arc::new(Subscriber::new(id, identity, output)),
             names: Default::default(),
@@ -161,22 +164,17 @@ impl Subscriptions {
         if self.counts().iter().sum::<usize>() + new.len() > SUBSCRIPTIONS_MAX {
             return Err(Reply::error(format_args!("a connection may have at most {SUBSCRIPTIONS_MAX} subscriptions")));
         }
-        let bytes = u32::try_from(new.into_iter().map(|name| cost(name)).sum::<usize>()).unwrap_or(u32::MAX);
-        let mut permits = self.channels.subscription_bytes.clone().try_acquire_many_owned(bytes).map_err(|_| {
-            Reply::error(format_args!(
-                "the subscriptions at this balancer exceed {} bytes",
-                Pool::RedisSubscriptions.bytes()
-            ))
-        })?;
+        let bytes: usize = new.into_iter().map(|name| cost(name)).sum();
+        if !self.memory.try_set(self.memory.amount() + bytes) {
+            let limit = self.memory.budget().limit();
+            return Err(Reply::error(format_args!("the subscriptions at this balancer exceed {limit} bytes")));
+        }
         for warning in names.iter().filter_map(|name| self.channels.unsent_events.lock().warning(kind, name)) {
             tracing::warn!(client = self.subscriber.id, "{warning}");
         }
         self.commands += 1;
         for names in names.chunks(TOPICS_PER_REQUEST_MAX) {
             let change = self.change(kind, names, true);
-            if let Some(used) = permits.split(change.topics.iter().map(|topic| cost(&topic.name)).sum()) {
-                used.forget(); // `remove` returns them
-            }
             self.queue(Effect::Adds(change.topics.clone()), change);
         }
         Ok(())
@@ -250,7 +248,7 @@ impl Subscriptions {
     fn remove(&mut self, kind: TopicKind, name: &[u8]) -> bool {
         let existed = self.names[kind as usize].remove(name);
         if existed {
-            self.channels.subscription_bytes.add_permits(cost(name));
+            self.memory.set(self.memory.amount() - cost(name));
             self.event_topics -= usize::from(is_event_topic(kind, name));
         }
         existed

@@ -8,7 +8,6 @@ use crate::storage::names;
 use futures_util::future::join_all;
 use shkv_client::connection::{RequestOptions, add_failure};
 use shkv_client::store::Store;
-use shkv_net::platform;
 use shkv_proto::access::Caller;
 use shkv_proto::limits::PAGE_ROWS_MAX;
 use shkv_proto::message::{Failure, RefusalCode, Scan};
@@ -16,9 +15,9 @@ use shkv_proto::{Feature, KeyspaceId};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::Instant;
 
-/// Number of keys up to which deleting them takes no longer than replacing the shards, and that number in a simulation.
+/// Number of keys up to which deleting them takes no longer than replacing the shards, and that number with tiny steps.
 const DELETED_KEYS_MAX: usize = 50_000;
-const SIMULATED_DELETED_KEYS_MAX: usize = 16;
+const TINY_DELETED_KEYS_MAX: usize = 16;
 
 /// Removes all keys of a database, or of all databases.
 ///
@@ -96,7 +95,7 @@ impl Flush<'_> {
 
     /// Returns whether a database has more than [`DELETED_KEYS_MAX`] keys. Reported sizes would miss the latest writes.
     async fn is_large(&self, keyspace: KeyspaceId) -> Result<bool, Failure> {
-        let keys_max = if platform::is_simulated() { SIMULATED_DELETED_KEYS_MAX } else { DELETED_KEYS_MAX };
+        let keys_max = shkv_net::member::limits().steps.select(DELETED_KEYS_MAX, TINY_DELETED_KEYS_MAX);
         let count = |range: Scan| async move {
             let mut scan = Scan { keys_only: true, ..range };
             let mut keys = 0;

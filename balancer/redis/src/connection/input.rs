@@ -1,39 +1,40 @@
 //! The bytes that a client sends. They are read ahead while it does not read its replies: most clients write a whole
-//! pipeline first, so both sides would wait for each other once the socket buffers are full.
+//! pipeline first, so both sides would wait for each other once the socket buffers are full. If the memory for that runs out
+//! as well, the rest of the pipeline is [refused](pipeline_too_long).
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock and waits: for the end of a pipeline")]
 
 use super::closing::{PIPELINE_GAP, READ_TIME_MAX};
 use bytes::{BufMut, BytesMut};
-use shkv_net::memory::Pool;
+use shkv_net::budget::{Budget, Charge};
 use shkv_net::outbox::Outbox;
+use shkv_net::response_budget::PeerProgress;
 use shkv_net::tls::ReadHalf;
 use shkv_proto::limits::OUTBOX_BYTES_SOFT;
+use shkv_proto::message::Failure;
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::io;
-use std::sync::Arc;
 use tokio::io::AsyncReadExt;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 /// Buffer space that is reserved before each read, and the unit in which bytes are read ahead.
 pub(super) const READ_BYTES: usize = 64 << 10;
 
-/// The memory that the connections of a listener share, with a permit for each [`READ_BYTES`].
-#[derive(Debug)]
-pub(super) struct ReadAheadBudget(Arc<Semaphore>);
-
-impl Default for ReadAheadBudget {
-    fn default() -> Self {
-        Self(Arc::new(Semaphore::new(Pool::RedisPipelines.bytes() / READ_BYTES)))
-    }
+/// Returns the failure of the commands that have not started when a client can neither send more, nor reads.
+pub(super) fn pipeline_too_long() -> Failure {
+    let text = "the pipeline does not fit into the memory for unread replies, and this command was not executed: \
+                send shorter pipelines, or raise --balancer-memory-bytes";
+    Failure::Busy { retry_after_ms: 0, text: text.into() }
 }
 
-impl ReadAheadBudget {
-    pub(super) fn is_used_up(&self) -> bool {
-        self.0.available_permits() == 0
+/// Shows the writer that the client cannot send, until this is dropped.
+struct MemoryWait<'a>(&'a PeerProgress);
+
+impl Drop for MemoryWait<'_> {
+    fn drop(&mut self) {
+        self.0.set_lacks_memory(false);
     }
 }
 
@@ -56,16 +57,16 @@ impl Stage {
 #[derive(Debug)]
 pub(super) struct Input {
     half: ReadHalf,
-    ahead: VecDeque<(BytesMut, OwnedSemaphorePermit)>,
+    /// The last chunk needs no charge.
+    ahead: VecDeque<(BytesMut, Option<Charge>)>,
     /// Cancelled when the connection must [close](super::closing).
     finish: CancellationToken,
     stage: Stage,
-    has_lacked_memory: bool,
 }
 
 impl Input {
     pub(super) fn new(half: ReadHalf, finish: CancellationToken) -> Self {
-        Self { half, ahead: VecDeque::new(), finish, stage: Stage::Open, has_lacked_memory: false }
+        Self { half, ahead: VecDeque::new(), finish, stage: Stage::Open }
     }
 
     /// Returns whether the next silence ends the stream.
@@ -83,7 +84,7 @@ impl Input {
         if self.stage == Stage::Open && !self.ahead.is_empty() && self.finish.is_cancelled() {
             self.stage = Stage::closing();
         }
-        if let Some((chunk, _permit)) = self.ahead.pop_front().filter(|(chunk, _)| !chunk.is_empty()) {
+        if let Some((chunk, _charge)) = self.ahead.pop_front().filter(|(chunk, _)| !chunk.is_empty()) {
             buffer.extend_from_slice(&chunk);
             return Ok(chunk.len());
         }
@@ -112,30 +113,27 @@ impl Input {
         let _ = timeout(READ_TIME_MAX, discard).await; // the socket is closed in any case
     }
 
-    /// Reads ahead until the outbox is below its soft limit. Without memory, or at the end of the stream, it only
-    /// waits. Cancel-safe.
-    pub(super) async fn read_ahead(&mut self, budget: &ReadAheadBudget, outbox: &Outbox) {
+    /// Reads ahead until the outbox is below its soft limit, or the client is deadlocked. Without memory, or at the end
+    /// of the stream, it only waits. Cancel-safe.
+    pub(super) async fn read_ahead(&mut self, budget: &Budget, outbox: &Outbox) {
         tokio::select! { // cancel-safe: bytes that were read are in a chunk
             biased;
             () = outbox.drained_to(OUTBOX_BYTES_SOFT) => {}
+            () = outbox.peer_progress().deadlocked() => {}
             never = self.fill(budget, outbox) => match never {},
         }
     }
 
     /// Reads ahead until the stream ends or fails, and then waits. Cancel-safe.
-    pub(super) async fn fill(&mut self, budget: &ReadAheadBudget, outbox: &Outbox) -> Infallible {
+    pub(super) async fn fill(&mut self, budget: &Budget, outbox: &Outbox) -> Infallible {
         while self.stage != Stage::Ended {
             let Some((chunk, _)) = self.ahead.back_mut().filter(|(chunk, _)| chunk.len() < READ_BYTES) else {
-                // A client may time out and reconnect before it is closed for not reading, which would log the cause.
-                if budget.is_used_up() && !std::mem::replace(&mut self.has_lacked_memory, true) {
-                    tracing::warn!(
-                        "pipelines with unread replies exceed {} bytes, so a Redis client must read before it can send \
-                         more: use shorter pipelines, or raise --balancer-memory-bytes",
-                        Pool::RedisPipelines.bytes()
-                    );
+                if let Some((_, charge @ None)) = self.ahead.back_mut() {
+                    let wait = MemoryWait(outbox.peer_progress());
+                    wait.0.set_lacks_memory(true);
+                    *charge = Some(budget.acquire(READ_BYTES).await);
                 }
-                let permit = budget.0.clone().acquire_owned().await.expect("the semaphore is never closed");
-                self.ahead.push_back((BytesMut::with_capacity(READ_BYTES), permit));
+                self.ahead.push_back((BytesMut::with_capacity(READ_BYTES), None));
                 continue;
             };
             match self.half.read_buf(chunk).await {

@@ -8,7 +8,7 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock: bounds the wait for memory")]
 
 use super::Connection;
-use super::input::Input;
+use super::input::{Input, pipeline_too_long};
 use super::pending::Pending;
 use super::pending::repeats::{StartedReads, round_bytes};
 use super::submit::Slot;
@@ -17,16 +17,17 @@ use crate::executor::{ReplySize, stopping};
 use crate::resp::reply::Reply;
 use crate::storage::capacity::EXTRA_TIME_MAX;
 use parking_lot::Mutex;
+use shkv_net::budget::{Budget, Charge, FREE_BYTES};
+use shkv_net::member;
 use shkv_net::memory::Pool;
 use shkv_net::outbox::TAIL_COPY_BYTES_MAX;
 use shkv_net::platform::net::PeerState;
-use shkv_net::response_budget::{self, SMALL_BYTES_MAX};
+use shkv_net::response_budget;
 use shkv_proto::limits::OUTBOX_BYTES_SOFT;
 use shkv_proto::message::Failure;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
 
 /// Size of the replies that wait for an earlier reply of their connection, above which no large one is added.
@@ -39,20 +40,17 @@ const ROUNDS_BYTES_MAX: usize = 4 * OUTBOX_BYTES_SOFT;
 /// What the connections of a member share.
 #[derive(Debug)]
 pub(super) struct LargeReplies {
-    /// A permit for each byte that rounds may have in flight.
-    rounds: Semaphore,
+    /// The bytes that rounds may have in flight.
+    rounds: Budget,
     last_round: Mutex<Option<Instant>>,
     total_bytes: AtomicU64,
 }
 
-fn rounds_bytes_max() -> usize {
-    ROUNDS_BYTES_MAX.min(Pool::Responses.bytes() / UNREAD_DIVISOR)
-}
-
 impl Default for LargeReplies {
     fn default() -> Self {
+        let rounds_bytes = ROUNDS_BYTES_MAX.min(Pool::Responses.bytes() / UNREAD_DIVISOR);
         Self {
-            rounds: Semaphore::new(rounds_bytes_max()),
+            rounds: member::new_budget("memory for large Redis replies", rounds_bytes),
             last_round: Mutex::default(),
             total_bytes: AtomicU64::new(0),
         }
@@ -66,13 +64,13 @@ impl LargeReplies {
     }
 
     /// Waits in turn for the memory of a round. Returns `None` if no round has got any for [`EXTRA_TIME_MAX`].
-    async fn reserve(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
+    async fn reserve(&self, bytes: usize) -> Option<Charge> {
         let began = Instant::now();
-        let permit = self.rounds.acquire_many(bytes.min(rounds_bytes_max()) as u32).await.ok()?;
+        let charge = self.rounds.acquire(bytes).await;
         let progress = self.last_round.lock().map_or(began, |last| last.max(began));
         timeout_at(progress + EXTRA_TIME_MAX, response_budget::until_not_short()).await.ok()?;
         *self.last_round.lock() = Some(Instant::now());
-        Some(permit)
+        Some(charge)
     }
 }
 
@@ -93,7 +91,7 @@ enum ReplyDecision {
 /// Returns a reply that cannot wait, or an error if it exceeds the memory limits for replies.
 pub(super) fn within_budget(pending: &Pending, reply: Reply) -> Reply {
     let bytes = reply.bytes();
-    let has_room = pending.bytes() <= HELD_BYTES_MAX && (bytes <= SMALL_BYTES_MAX || !response_budget::is_full());
+    let has_room = pending.bytes() <= HELD_BYTES_MAX && (bytes <= FREE_BYTES || !response_budget::is_full());
     if bytes <= TAIL_COPY_BYTES_MAX || has_room { reply } else { Reply::from_failure(&response_budget::exceeded()) }
 }
 
@@ -140,7 +138,7 @@ impl Connection {
         let unread_bytes = pending.bytes() + self.outbox.bytes() + earlier_bytes;
         let is_single = pending.len() == 1 && unread_bytes == 0;
         let is_pool_used = if is_single { response_budget::is_full() } else { response_budget::is_short() };
-        unread_bytes <= Pool::Responses.bytes() / UNREAD_DIVISOR && (bytes <= SMALL_BYTES_MAX || !is_pool_used)
+        unread_bytes <= Pool::Responses.bytes() / UNREAD_DIVISOR && (bytes <= FREE_BYTES || !is_pool_used)
     }
 
     /// Returns whether a read has timed out while large replies used the links or the pool, and can be repeated.
@@ -159,8 +157,8 @@ impl Connection {
         while let Some(bytes) = self.next_round().await {
             drop(memory.take());
             match self.reserve_round(bytes).await {
-                Ok(permit) => {
-                    memory = Some(permit);
+                Ok(charge) => {
+                    memory = Some(charge);
                     let round = self.pending.lock().start_round(bytes);
                     self.repeat(round);
                 }
@@ -176,9 +174,13 @@ impl Connection {
     /// Waits until the client has read most of its replies, and the member has memory for the next ones.
     ///
     /// # Errors
-    /// The failure of the commands that wait: the client has left, the member stops, or no memory becomes free.
-    pub(super) async fn reserve_round(&self, bytes: usize) -> Result<SemaphorePermit<'_>, Failure> {
-        self.outbox.drained_to(round_bytes() / 2).await;
+    /// The failure of the commands that wait: the client has left or cannot read, the member stops, or no memory becomes free.
+    pub(super) async fn reserve_round(&self, bytes: usize) -> Result<Charge, Failure> {
+        tokio::select! { // both arms only wait
+            biased;
+            () = self.outbox.peer_progress().deadlocked() => return Err(pipeline_too_long()),
+            () = self.outbox.drained_to(round_bytes() / 2) => {}
+        }
         self.check_client()?;
         let began = Instant::now();
         let memory = self.process().stop.run_until_cancelled(self.server.large_replies.reserve(bytes)).await;

@@ -9,7 +9,6 @@ use crate::cluster::{ClusterClient, Slots};
 use futures_util::future::OptionFuture;
 use rand::RngExt;
 use shkv_net::admission::{self, ConnectionPermit};
-use shkv_net::memory::Pool;
 use shkv_net::platform;
 use shkv_net::platform::net::{TcpListener, TcpStream, is_remote, local_addr};
 use shkv_net::task::boxed;
@@ -225,12 +224,7 @@ async fn serve_connection(
 async fn write_replies(connection: Arc<Connection>, kill: CancellationToken) {
     match kill.run_until_cancelled(connection.write()).await {
         Some(Ok(())) => {}
-        Some(Err(mut error)) => {
-            if connection.server.read_ahead.is_used_up() {
-                let bytes = Pool::RedisPipelines.bytes();
-                let text = format!("{error}, and waiting pipelines fill their {bytes} bytes; send shorter ones");
-                error = io::Error::new(error.kind(), text);
-            }
+        Some(Err(error)) => {
             log_end(&error, connection.peer_addr);
             if !matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) {
                 kill.cancel();

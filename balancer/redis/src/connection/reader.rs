@@ -3,6 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for timeouts")]
 
 mod actions;
+mod long_pipeline;
 
 use super::caching::Caching;
 use super::clients::ClientState;
@@ -26,7 +27,8 @@ use crate::script::{self, Preparation};
 use crate::tracking::{ReplyKeys, Settings};
 use crate::{COMMAND_BYTES_MAX, COMMAND_TIMEOUT};
 use bytes::BytesMut;
-use shkv_net::intake::{self, FREE_BYTES, Held, Intake};
+use shkv_net::budget::FREE_BYTES;
+use shkv_net::intake::{Held, Intake};
 use shkv_net::platform::net::PeerState;
 use shkv_proto::access::Caller;
 use shkv_proto::limits::{OUTBOX_BYTES_SOFT, VALUE_BYTES_MAX};
@@ -149,6 +151,9 @@ impl Reader {
                 let drained = connection.close.halt.run_until_cancelled(self.until_drained(input));
                 Box::pin(drained).await.ok_or_else(closing::halted)?;
             }
+            if connection.outbox.peer_progress().is_deadlocked() {
+                return Box::pin(self.refuse_rest(input, parser, buffer)).await.map(|()| false);
+            }
             if !self.intake.has_turn() {
                 connection.pace().await?;
             }
@@ -215,7 +220,7 @@ impl Reader {
                 read = input.read(buffer), if held.incomplete_bytes <= FREE_BYTES => return read,
             }
         }
-        if held.bytes() > FREE_BYTES && !intake::is_scarce() {
+        if held.bytes() > FREE_BYTES && !self.intake.is_scarce() {
             tokio::select! { // cancel-safe: bytes that were read are in the buffer
                 biased;
                 () = self.connection.wait_until_answered() => {}

@@ -8,7 +8,6 @@ use super::database_writes::DatabaseWrites;
 use super::departed::RolesRead;
 use super::functions::Functions;
 use super::guesses::Guesses;
-use super::input::ReadAheadBudget;
 use super::key_counts::KeyCounts;
 use super::large_replies::LargeReplies;
 use super::metrics::ListenerMetrics;
@@ -26,6 +25,8 @@ use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
 use rand::RngExt;
 use shkv_client::store::Store;
+use shkv_net::budget::Budget;
+use shkv_net::memory::Pool;
 use shkv_net::platform;
 use shkv_net::tls::WebTls;
 use shkv_proto::message::{BuildInfo, ListenerKind};
@@ -48,7 +49,7 @@ pub struct Server {
     /// The open connections.
     pub(crate) clients: Clients,
     /// Memory for commands that wait until their clients read earlier replies.
-    pub(super) read_ahead: ReadAheadBudget,
+    pub(super) read_ahead: Budget,
     pub(super) large_replies: LargeReplies,
     pub(super) waiting_writes: Arc<WaitingWrites>,
     pub(super) database_writes: Arc<DatabaseWrites>,
@@ -93,11 +94,12 @@ impl Server {
         passwords: Option<Arc<Passwords>>,
         has_roles: bool,
     ) -> Arc<Self> {
-        let (channels, clients, read_ahead) = (Channels::start(&store), Clients::default(), ReadAheadBudget::default());
+        let (channels, clients, read_ahead) =
+            (Channels::start(&store), Clients::default(), Pool::RedisPipelines.new_budget());
         let executor = Executor::new(store.clone(), channels.clone());
         let (build, started) = (BuildInfo::current().build, Instant::now());
         Arc::new(Self {
-            tracking: Tracking::new(executor.clone(), channels.subscription_bytes.clone()),
+            tracking: Tracking::new(executor.clone(), &channels.subscription_bytes),
             waiting_writes: WaitingWrites::new(store.process().tasks.clone()),
             database_writes: Arc::default(),
             roles_read: RolesRead::default(),

@@ -57,8 +57,8 @@ impl Connection {
         while let Some(bytes) = self.next_resumption().await {
             drop(memory.take());
             match self.reserve_round(bytes).await {
-                Ok(permit) => {
-                    memory = Some(permit);
+                Ok(charge) => {
+                    memory = Some(charge);
                     self.resume(bytes);
                 }
                 Err(failure) => {

@@ -4,32 +4,26 @@
 //! gives up what it has, waits for its turn, and starts again. So rounds cannot deadlock. The few rounds that need very much memory run one
 //! at a time from a separate budget, so that the others do not wait behind them.
 
+use shkv_net::budget::{Budget, Charge};
 use shkv_net::memory::Pool;
 use shkv_proto::message::Failure;
-use std::sync::Arc;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
 /// Memory that a round may use without a reservation.
 const FREE_BYTES: usize = 1 << 20;
 /// Maximum reservation from the shared memory. A round that needs more is *large*, and is bounded by the limits of a transaction.
 const SHARE_BYTES_MAX: usize = 48 << 20;
-/// Memory of one permit.
-const PERMIT_BYTES: usize = 256 << 10;
 
-/// The memory that is not reserved. Clones share it.
+/// The memory of all rounds. Clones share it.
 #[derive(Clone, Debug)]
 pub(super) struct MemoryBudget {
-    shared: Arc<Semaphore>,
-    large: Arc<Semaphore>,
+    shared: Budget,
+    large: Budget,
 }
 
 impl Default for MemoryBudget {
     fn default() -> Self {
-        Self {
-            shared: Arc::new(Semaphore::new(Pool::RedisCommands.bytes() / PERMIT_BYTES)),
-            large: Arc::new(Semaphore::new(1)),
-        }
+        Self { shared: Pool::RedisCommands.new_budget(), large: Pool::RedisLargeCommand.new_budget() }
     }
 }
 
@@ -37,19 +31,10 @@ impl Default for MemoryBudget {
 #[derive(Debug)]
 pub(super) struct Reservation<'a> {
     budget: &'a MemoryBudget,
-    permit: Option<OwnedSemaphorePermit>,
+    charge: Option<Charge>,
     bytes: usize,
     /// The memory that the round has needed and not got.
     lacking: Option<usize>,
-}
-
-/// Returns the maximum reservation from the shared memory of this process.
-fn share_bytes_max() -> usize {
-    SHARE_BYTES_MAX.min(Pool::RedisCommands.bytes() / 2)
-}
-
-fn permits_for(bytes: usize) -> u32 {
-    (bytes - FREE_BYTES).div_ceil(PERMIT_BYTES) as u32
 }
 
 /// Returns the failure of a command whose deadline has passed before it got memory or a thread.
@@ -60,15 +45,19 @@ pub(super) fn exhausted() -> Failure {
 impl MemoryBudget {
     /// Waits until `bytes` are available. Callers are served in the order of their arrival.
     pub(super) async fn reserve(&self, bytes: usize, deadline: Instant) -> Result<Reservation<'_>, Failure> {
-        let mut reservation = Reservation { budget: self, permit: None, bytes: FREE_BYTES, lacking: None };
+        let mut reservation = Reservation { budget: self, charge: None, bytes: FREE_BYTES, lacking: None };
         if bytes > FREE_BYTES {
-            let (semaphore, permits) =
-                if bytes > share_bytes_max() { (&self.large, 1) } else { (&self.shared, permits_for(bytes)) };
-            let permit = Box::pin(timeout_at(deadline, semaphore.clone().acquire_many_owned(permits))).await;
-            reservation.permit = Some(permit.ok().and_then(Result::ok).ok_or_else(exhausted)?);
-            reservation.bytes = if bytes > share_bytes_max() { usize::MAX } else { bytes };
+            let is_large = self.is_large(bytes);
+            let charge =
+                if is_large { self.large.acquire(self.large.limit()) } else { self.shared.acquire(bytes - FREE_BYTES) };
+            reservation.charge = Some(Box::pin(timeout_at(deadline, charge)).await.map_err(|_| exhausted())?);
+            reservation.bytes = if is_large { usize::MAX } else { bytes };
         }
         Ok(reservation)
+    }
+
+    fn is_large(&self, bytes: usize) -> bool {
+        bytes > SHARE_BYTES_MAX.min(self.shared.limit() / 2)
     }
 }
 
@@ -81,19 +70,16 @@ impl Reservation<'_> {
         if bytes <= self.bytes {
             return Ok(());
         }
-        let is_large = bytes > share_bytes_max();
-        let acquired = match is_large {
-            true => self.budget.large.clone().try_acquire_owned(),
-            false => self.budget.shared.clone().try_acquire_many_owned(permits_for(bytes) - permits_for(self.bytes)),
+        let MemoryBudget { shared, large } = self.budget;
+        let is_large = self.budget.is_large(bytes);
+        let is_covered = match is_large {
+            true => large.try_acquire(large.limit()).map(|charge| self.charge = Some(charge)).is_some(),
+            false => self.charge.get_or_insert_with(|| shared.charge()).try_set(bytes - FREE_BYTES),
         };
-        let Ok(acquired) = acquired else {
+        if !is_covered {
             // The round is still growing. With twice the memory it starts again only a few times.
             self.lacking = Some(if is_large { bytes } else { SHARE_BYTES_MAX.min(bytes * 2) });
             return Err(exhausted());
-        };
-        match &mut self.permit {
-            Some(permit) if !is_large => permit.merge(acquired),
-            permit => *permit = Some(acquired),
         }
         self.bytes = if is_large { usize::MAX } else { bytes };
         Ok(())
@@ -128,7 +114,7 @@ mod tests {
         third.cover(40 << 20).unwrap();
         assert!(third.cover(SHARE_BYTES_MAX + 1).is_err() && reserve(SHARE_BYTES_MAX + 1).is_none());
         drop((first, second, third));
-        assert_eq!(budget.shared.available_permits() * PERMIT_BYTES, Pool::RedisCommands.bytes());
+        assert_eq!(budget.shared.used(), 0);
         assert!(reserve(usize::MAX).is_some());
     }
 }

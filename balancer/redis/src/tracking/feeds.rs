@@ -21,8 +21,8 @@ use futures_util::future::{join_all, try_join, try_join_all};
 use parking_lot::Mutex;
 use shkv_client::change_stream::{Change, ChangesPage, Source};
 use shkv_client::connection::RequestOptions;
+use shkv_net::budget::Budget;
 use shkv_net::distance::PeerTime;
-use shkv_net::memory::Pool;
 use shkv_net::platform::notify::Notifier;
 use shkv_net::task::boxed;
 use shkv_net::{agreed_time, platform};
@@ -34,7 +34,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 /// Timeout of the start of a feed. The first tracked read of a database waits for it.
@@ -104,8 +104,8 @@ enum CheckScope {
 
 impl Tracking {
     /// Creates the state, which takes up to half of the memory for subscriptions. It has no tasks until a client needs them.
-    pub(crate) fn new(executor: Arc<Executor>, subscription_bytes: Arc<Semaphore>) -> Arc<Self> {
-        let table = Mutex::new(Table::new(subscription_bytes, Pool::RedisSubscriptions.bytes() / 2));
+    pub(crate) fn new(executor: Arc<Executor>, subscription_bytes: &Budget) -> Arc<Self> {
+        let table = Mutex::new(Table::new(subscription_bytes, subscription_bytes.limit() / 2));
         Arc::new(Self {
             table,
             next_id: AtomicU64::new(0),

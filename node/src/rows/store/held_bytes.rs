@@ -1,25 +1,27 @@
-//! Bounds the memory that entries hold beyond the block cache, in all shards of the process together.
+//! Bounds the memory that entries hold beyond the block cache, in all shards of the member together.
 
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use shkv_net::budget::Charge;
+use shkv_net::member;
 
-/// Bytes that each holder may always have, and those that all holders share above that.
+/// Bytes that each holder may always have.
 const OWN_BYTES: usize = 8 << 20;
-const SHARED_BYTES_MAX: usize = 192 << 20;
-
-static SHARED_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 /// The memory of one holder, until this is dropped.
 #[derive(Default)]
 pub struct HeldBytes {
     bytes: usize,
+    shared: Option<Charge>,
     is_full: bool,
 }
 
 impl HeldBytes {
     pub fn add(&mut self, bytes: usize) {
         self.bytes += bytes;
-        let shared = bytes.min(self.bytes.saturating_sub(OWN_BYTES));
-        self.is_full |= shared > 0 && SHARED_BYTES.fetch_add(shared, Relaxed) + shared >= SHARED_BYTES_MAX;
+        if self.bytes > OWN_BYTES {
+            let shared = self.shared.get_or_insert_with(|| member::with(|member| member.held_rows.charge()));
+            shared.set(self.bytes - OWN_BYTES);
+            self.is_full |= shared.budget().used() >= shared.budget().limit();
+        }
     }
 
     #[must_use]
@@ -34,14 +36,6 @@ impl HeldBytes {
     }
 }
 
-impl Drop for HeldBytes {
-    fn drop(&mut self) {
-        if self.bytes > OWN_BYTES {
-            SHARED_BYTES.fetch_sub(self.bytes - OWN_BYTES, Relaxed);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -53,8 +47,9 @@ mod tests {
             held.add(bytes);
             held
         };
-        let all = [SHARED_BYTES_MAX, SHARED_BYTES_MAX, OWN_BYTES].map(holding);
+        let shared_bytes = member::with(|member| member.held_rows.limit());
+        let all = [shared_bytes, shared_bytes, OWN_BYTES].map(holding);
         assert_eq!(all.map(|held| held.is_full()), [false, true, false]);
-        assert!(!holding(SHARED_BYTES_MAX).is_full());
+        assert!(!holding(shared_bytes).is_full());
     }
 }

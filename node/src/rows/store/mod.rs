@@ -108,8 +108,8 @@ const SUSPECT: &str = "rows.suspect";
 /// Maximum bytes of the cache that are used for redb's pages: inner pages, and the pages of one flush batch. The rest, at least a quarter,
 /// is the block cache.
 const PAGES_BYTES_MAX: usize = 32 << 20;
-/// Size of the block cache in a simulation with arbitrary limits, so that its few rows are evicted.
-const SIMULATED_BLOCKS_BYTES: usize = 16 << 10;
+/// Size of the block cache with tiny steps and arbitrary limits, so that its few rows are evicted.
+const TINY_BLOCKS_BYTES: usize = 16 << 10;
 /// redb writes its allocator state with each durable transaction: two bits per page, which is one byte per this many bytes of the file.
 const FILE_BYTES_PER_ALLOCATOR_BYTE: u64 = 4 * PAGE_BYTES as u64;
 /// The page checksums take one byte per this many bytes of the file.
@@ -289,9 +289,9 @@ impl Store {
         check: bool,
     ) -> Result<(Self, BTreeMap<u32, ReplicaMeta>), StoreError> {
         let limits = Limits::of_process();
-        let is_tiny = limits.is_arbitrary && shkv_net::platform::is_simulated();
-        let cache_bytes =
-            CacheBytes { blocks: if is_tiny { SIMULATED_BLOCKS_BYTES } else { cache_bytes.blocks }, ..cache_bytes };
+        let tiny =
+            if limits.is_arbitrary { CacheBytes { blocks: TINY_BLOCKS_BYTES, ..cache_bytes } } else { cache_bytes };
+        let cache_bytes = shkv_net::member::limits().steps.select(cache_bytes, tiny);
         let cache = Arc::new(BlockCache::new(cache_bytes.blocks));
         let mut store = Self {
             current: Arc::new(RowsFile::open(file, cache_bytes, check)?),

@@ -53,6 +53,9 @@ impl Queue {
 
 /// Queues a read. Must be called in a runtime.
 pub fn submit(read: impl FnOnce() + Send + 'static) {
+    if platform::is_simulated() {
+        return disk_waits::permit(read);
+    }
     OWN.with(|queue| update(queue, |queue| queue.reads.push_back(Box::new(|| disk_waits::permit(read)))));
 }
 

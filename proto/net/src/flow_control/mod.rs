@@ -11,7 +11,7 @@ mod slow_shards;
 mod window;
 
 use crate::distance::PeerTime;
-use crate::platform;
+use crate::{member, platform};
 pub use pacer::Pacer;
 use parking_lot::Mutex;
 use shkv_proto::ShardId;
@@ -43,15 +43,6 @@ const DELAY_MIN: Duration = Duration::from_millis(100);
 const OVERLOADED_FOR: Duration = Duration::from_secs(5);
 /// Number of delays in a series from which the process is overloaded. A short stall of the machine causes fewer.
 const OVERLOAD_DELAYS_MIN: u64 = 10;
-
-/// The delays of the balancer in this process, for its node.
-static PROCESS_DELAYS: Mutex<Delays> = Mutex::new(Delays { count: 0, in_series: 0, last: None });
-
-/// Returns whether a balancer in this process is overloaded; `false` in a simulation, whose processes share the state.
-#[must_use]
-pub fn is_process_overloaded() -> bool {
-    !platform::is_simulated() && PROCESS_DELAYS.lock().is_overload()
-}
 
 /// The pacer and the windows of a balancer.
 #[derive(Debug, Default)]
@@ -156,6 +147,19 @@ impl Drop for Permit {
 }
 
 impl FlowControl {
+    /// Creates the flow control of the current member, whose node reports its overload.
+    #[must_use]
+    pub fn of_member() -> Arc<Self> {
+        let flow_control = Arc::default();
+        member::with(|member| *member.flow_control.lock() = Arc::downgrade(&flow_control));
+        flow_control
+    }
+
+    #[cfg(debug_assertions)]
+    pub(crate) fn busy_lanes(&self) -> usize {
+        self.windows.lock().busy
+    }
+
     /// Returns whether [`FlowControl::pace`] would wait.
     #[must_use]
     pub fn must_pace(&self) -> bool {
@@ -261,9 +265,6 @@ impl FlowControl {
             let mut delays = self.delays.lock();
             *delays =
                 Delays { count: delays.count + 1, in_series: delays.current_series() + 1, last: Some(Instant::now()) };
-            if !platform::is_simulated() {
-                *PROCESS_DELAYS.lock() = *delays;
-            }
         }
     }
 }

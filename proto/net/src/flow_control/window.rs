@@ -6,6 +6,7 @@
 //! nothing admits nothing, and takes nothing from the windows of the others. While shards finish writes late,
 //! the allowance for writes is smaller, so that they wait where a client can still take them back.
 
+use crate::member;
 use crate::platform::{FAULT_WINDOWS_UNBOUNDED, has_fault};
 use shkv_proto::{KeyspaceId, ShardId};
 use std::collections::{BTreeMap, VecDeque};
@@ -16,6 +17,7 @@ use tokio::time::Instant;
 pub(super) const TARGET_MIN: Duration = Duration::from_millis(250);
 /// Cost that the busy lanes together may hold beyond their throughput. It grows in proportion to the target.
 const ALLOWANCE: f64 = 8_192.0;
+const TINY_ALLOWANCE: f64 = 64.0;
 /// Number of pieces of work that a lane may hold at any cost, so that one long piece stops no other.
 pub(super) const PIECES_MIN: usize = 3;
 /// Maximum cost of [`WorkSize::Small`].
@@ -112,7 +114,8 @@ pub(super) struct Finished {
 #[derive(Debug)]
 pub(super) struct Windows<W> {
     lanes: BTreeMap<Lane, Window<W>>,
-    busy: usize,
+    pub(super) busy: usize,
+    allowance: f64,
     /// The part of the allowance that lanes which may write have, and until when; `None` if they have all of it.
     reduced: Option<(f64, Instant)>,
 }
@@ -131,7 +134,8 @@ struct Window<W> {
 
 impl<W> Default for Windows<W> {
     fn default() -> Self {
-        Self { lanes: BTreeMap::new(), busy: 0, reduced: None }
+        let allowance = member::limits().windows.select(ALLOWANCE, TINY_ALLOWANCE);
+        Self { lanes: BTreeMap::new(), busy: 0, allowance, reduced: None }
     }
 }
 
@@ -161,7 +165,7 @@ impl<W> Windows<W> {
     /// Returns a lane's share of the allowance.
     fn share(&self, lane: Lane, target: Duration) -> f64 {
         let part = self.reduced.filter(|_| lane.class != WorkClass::Read).map_or(1.0, |(part, _)| part);
-        ALLOWANCE * part * target.div_duration_f64(TARGET_MIN) / self.busy.max(1) as f64
+        self.allowance * part * target.div_duration_f64(TARGET_MIN) / self.busy.max(1) as f64
     }
 
     /// Adds work to a lane, unless that is full or has waiters. Returns whether it has. The work may exceed the room

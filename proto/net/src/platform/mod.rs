@@ -77,6 +77,12 @@ pub const FAULT_WINDOWS_UNBOUNDED: u64 = 1_113;
 /// Fault for [`has_fault`]: Redis writes time out although their shard finishes earlier ones.
 pub const FAULT_SLOW_IS_DEAD: u64 = 1_114;
 
+/// Fault for [`has_fault`]: the oldest incomplete request waits for the memory that the other incomplete ones hold.
+pub const FAULT_NO_OVERDRAFT: u64 = 1_140;
+
+/// Fault for [`has_fault`]: the memory of an incomplete request is not returned when its client vanishes.
+pub const FAULT_CHARGE_KEPT: u64 = 1_141;
+
 /// Fault for [`has_fault`]: the balancer deletes the pages of one Redis collection at a time.
 pub const FAULT_TREES_SWEPT_SINGLY: u64 = 1_047;
 

@@ -10,11 +10,12 @@ use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngExt, SeedableRng, TryRng};
 use shkv_proto::feature::SIMULATED_LEVEL;
+use std::any::Any;
 use std::cell::RefCell;
 use std::convert::Infallible;
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// Maximum number of lines in a trace.
@@ -57,6 +58,8 @@ pub struct Host {
     pub slew_ppm: AtomicI64,
     /// The milliseconds by which the time of day was set forward, or back if negative. Monotonic clocks are unaffected.
     pub clock_jump_ms: AtomicI64,
+    /// Its `Member`, whose module depends on this one.
+    pub(crate) member: OnceLock<Box<dyn Any + Send + Sync>>,
     pub(crate) own_nodes: OwnNodes,
     pub(crate) round_trips_us: [AtomicU64; 2],
     pub(crate) origin_bounds: OriginBounds,
@@ -102,6 +105,7 @@ impl Host {
             crash_at: AtomicU64::new(0),
             slew_ppm: AtomicI64::new(0),
             clock_jump_ms: AtomicI64::new(0),
+            member: OnceLock::new(),
             own_nodes: OwnNodes::default(),
             round_trips_us: Default::default(),
             origin_bounds: OriginBounds::unlimited(),

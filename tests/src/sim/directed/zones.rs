@@ -9,6 +9,7 @@ use crate::sim::run::{Run, SeedReport};
 use futures_util::future::try_join_all;
 use serde_json::json;
 use shkv_client::Client;
+use shkv_net::member::Scale;
 use shkv_net::platform::net::{self, TcpStream};
 use shkv_net::platform::sim::{ConnectionLoss, Storage};
 use shkv_node::inspect::Bug;
@@ -70,6 +71,8 @@ fn run_members(seed: u64, bug: Option<Bug>, scenario: fn(&mut Run)) -> SeedRepor
         run.cluster.tuning.log_segment_bytes = 4 << 20;
         run.cluster.tuning.history_bytes = LARGE_HISTORY_BYTES;
         run.sim.storage = Storage::Usual;
+        run.sim.pools = Some(Scale::Usual); // with tiny ones, requests would take turns
+        run.sim.windows = Some(Scale::Usual);
         run.sim.gather_leaders();
     };
     run_directed(seed, bug, configure, scenario)

@@ -9,13 +9,13 @@ use crate::DATABASES;
 use crate::storage::footprint::Validity;
 use bytes::Bytes;
 use shkv_client::change_stream::Change;
+use shkv_net::budget::{Budget, Charge};
 use shkv_proto::hashing::key_hash;
 use shkv_proto::route::Routes;
 use shkv_proto::{KeyspaceId, ShardId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 /// Size that is counted for a key, a prefix or a timer, besides its bytes.
@@ -111,7 +111,7 @@ struct Entry {
 /// * `entries`, `entry_counts`, [`Client::keys`] and `expiries` describe the same keys; `prefixes` and
 ///   [`Client::prefixes`] the same prefixes.
 /// * A database has entries only while its feed is [`FeedState::Complete`].
-/// * `bytes` is the size of the entries, prefixes and `field_timers`. The table holds as many permits of `memory`.
+/// * `memory` has the size of the entries, prefixes and `field_timers`.
 #[derive(Debug)]
 pub(super) struct Table {
     /// By the ids of their trackers.
@@ -131,14 +131,13 @@ pub(super) struct Table {
     field_expiries: BTreeSet<(Instant, Key)>,
     /// The earliest time of the timers for which memory was short.
     lost_timer: Option<Instant>,
-    memory: Arc<Semaphore>,
-    bytes: usize,
+    memory: Charge,
     bytes_max: usize,
 }
 
 impl Table {
-    /// Creates a table that takes up to `bytes_max` permits of `memory`.
-    pub(super) fn new(memory: Arc<Semaphore>, bytes_max: usize) -> Self {
+    /// Creates a table that takes up to `bytes_max` of `memory`.
+    pub(super) fn new(memory: &Budget, bytes_max: usize) -> Self {
         Self {
             clients: BTreeMap::new(),
             databases: Default::default(),
@@ -151,8 +150,7 @@ impl Table {
             field_timers: BTreeMap::new(),
             field_expiries: BTreeSet::new(),
             lost_timer: None,
-            memory,
-            bytes: 0,
+            memory: memory.charge(),
             bytes_max,
         }
     }
@@ -487,13 +485,12 @@ impl Table {
 
     /// Reserves memory, for which it evicts the keys that the client with the most keys has read longest ago.
     fn reserve(&mut self, bytes: usize) -> bool {
-        let Some(permits) = u32::try_from(bytes).ok().filter(|_| bytes <= self.bytes_max) else { return false };
+        if bytes > self.bytes_max {
+            return false;
+        }
         loop {
-            if self.bytes + bytes <= self.bytes_max
-                && let Ok(permits) = self.memory.try_acquire_many(permits)
-            {
-                permits.forget();
-                self.bytes += bytes;
+            let total_bytes = self.memory.amount() + bytes;
+            if total_bytes <= self.bytes_max && self.memory.try_set(total_bytes) {
                 return true;
             }
             let largest = self.clients.iter().max_by_key(|(_, client)| client.keys.len());
@@ -514,8 +511,7 @@ impl Table {
     }
 
     fn release(&mut self, bytes: usize) {
-        self.bytes -= bytes;
-        self.memory.add_permits(bytes);
+        self.memory.set(self.memory.amount() - bytes);
     }
 }
 

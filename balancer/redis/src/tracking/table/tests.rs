@@ -27,7 +27,7 @@ impl Recorder {
 
 /// Returns a table with room for 20 keys of 2 bytes, and a complete feed of database 0.
 fn table() -> Table {
-    let mut table = Table::new(Arc::new(Semaphore::new(1 << 20)), 20 * cost(b"00"));
+    let mut table = Table::new(&Budget::new("test", 1 << 20), 20 * cost(b"00"));
     table.set_feed(0, FeedState::Complete);
     table
 }
@@ -155,7 +155,7 @@ fn full_table_evicts_old_keys_of_the_largest_client() {
     for id in [1, 2] {
         assert!(table.remove_client(id).is_some());
     }
-    assert_eq!((table.bytes, table.entries.len(), table.memory.available_permits()), (0, 0, 1 << 20));
+    assert_eq!((table.entries.len(), table.memory.budget().used()), (0, 0));
 }
 
 #[test]

@@ -10,7 +10,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Lines};
 /// Timeout of a call.
 const CALL_TIME_MAX: Duration = Duration::from_secs(2);
 
-pub(super) fn encode(text: &str) -> String {
+pub(in crate::sim::directed) fn encode(text: &str) -> String {
     STANDARD.encode(text)
 }
 
@@ -30,7 +30,7 @@ pub(super) fn items(value: &Value) -> &[Value] {
 }
 
 /// Returns a request for all keys with further fields.
-pub(super) fn all_keys(mut fields: Value) -> Value {
+pub(in crate::sim::directed) fn all_keys(mut fields: Value) -> Value {
     fields["key"] = encode("\0").into();
     fields["range_end"] = encode("\0").into();
     fields
