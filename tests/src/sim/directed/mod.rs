@@ -21,6 +21,7 @@ mod jobs;
 mod late_attempts;
 mod leaders;
 mod members;
+mod memory;
 mod moments;
 mod names;
 mod orderly_stop;
@@ -69,6 +70,7 @@ pub use leaders::{
     COMMAND_IN_FAILOVER, DISCONNECTED_LEADER, FAILED_TRANSFER, FROZEN_LEADER, RESTARTED_VOTERS, SLOW_READS, TRANSFERS,
 };
 pub use members::{LOST_SUBSCRIBERS, MEMBERS};
+pub use memory::{STARVED_MEMBER, TINY_POOLS};
 pub use moments::{HISTORY, MOMENTS};
 pub use names::{DROP_IN_PARTITION, DROPS, SWAP_BEFORE_RESTORE};
 pub use orderly_stop::ORDERLY_STOP;
@@ -93,7 +95,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 90] = [
+pub const ALL: [Scenario; 92] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -143,6 +145,8 @@ pub const ALL: [Scenario; 90] = [
     HOT_KEYS,
     HOT_KEYS_UNDER_FAULTS,
     BURST,
+    TINY_POOLS,
+    STARVED_MEMBER,
     THROTTLED_WRITES,
     COLD_READS,
     CLOSED_WRITES,
