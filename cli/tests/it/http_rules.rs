@@ -9,7 +9,7 @@
 
 use crate::binaries::binary;
 use serde_json::{Value, json};
-use shkv_net::intake::SILENCE_MAX;
+use shkv_net::budget::SILENCE_MAX;
 use shkv_net::memory::Pool;
 use shkv_node::{Node, NodeConfig};
 use shkv_proto::limits::VALUE_BYTES_MAX;
@@ -472,6 +472,25 @@ async fn excess_connections_wait() {
     node.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watches_leave_connections_to_other_requests() {
+    let data = tempfile::tempdir().unwrap();
+    let (node, balancer) = start_limited(data.path(), HttpLimits { connections: 10, ..HttpLimits::default() }).await;
+    let addr = balancer.http_addr().unwrap().to_string();
+    let mut watches = Vec::new();
+    for number in 0..9 {
+        let mut stream = TcpStream::connect(&addr).await.unwrap();
+        stream.write_all(b"GET /v1/watch/default HTTP/1.1\r\nhost: localhost\r\n\r\n").await.unwrap();
+        let mut status = [0; 12];
+        stream.read_exact(&mut status).await.unwrap();
+        assert_eq!(&status[9..], if number < 8 { b"200" } else { b"503" }, "watch {number}");
+        watches.push(stream);
+    }
+    assert_eq!(Http::new(addr).get("/livez").await.status, 200);
+    balancer.stop().await;
+    node.stop().await;
+}
+
 #[tokio::test]
 async fn server_raises_open_file_limit() {
     const CONNECTIONS: usize = 300;
@@ -610,7 +629,7 @@ async fn stalled_readers_use_bounded_memory() {
     const ROWS: usize = 20;
     let data = tempfile::tempdir().unwrap();
     // The limit is smaller than one response with all rows.
-    let limits = HttpLimits { answers_bytes_max: 16 << 20, ..HttpLimits::default() };
+    let limits = HttpLimits { answers_bytes_max: Some(16 << 20), ..HttpLimits::default() };
     let (node, balancer) = start_limited(data.path(), limits).await;
     let addr = balancer.http_addr().unwrap().to_string();
     let mut http = Http::new(addr.as_str());

@@ -66,7 +66,11 @@ fn requests() -> [Vec<Vec<u8>>; 4] {
         (frame(Kind::Put, &write, &value), vec![[get(b"large"), get(b"flushed")].concat().repeat(50)]),
         (
             http("PUT /v1/kv/default/large", &value),
-            vec![http("GET /v1/kv/default/large", b""), http("POST /v1/txn", checks.as_bytes())],
+            vec![
+                http("GET /v1/kv/default/large", b""),
+                http("GET /v1/watch/default?key=large", b""),
+                http("POST /v1/txn", checks.as_bytes()),
+            ],
         ),
         (
             redis(&[b"SET", b"large", &value]),
@@ -76,7 +80,13 @@ fn requests() -> [Vec<Vec<u8>>; 4] {
                 redis(&[b"EVAL", script, b"0"]),
             ],
         ),
-        (etcd_put(0, 4 * ETCD_VALUE_BYTES), vec![http("POST /v3/kv/range", br#"{"key":"AA==","range_end":"AA=="}"#)]),
+        (
+            etcd_put(0, 4 * ETCD_VALUE_BYTES),
+            vec![
+                http("POST /v3/kv/range", br#"{"key":"AA==","range_end":"AA=="}"#),
+                http("POST /v3/watch", br#"{"create_request":{"key":"AA==","range_end":"AA==","start_revision":1}}"#),
+            ],
+        ),
     ]
     .map(|(write, others)| [write[..write.len() - 1].to_vec(), write].into_iter().chain(others).collect())
 }
@@ -91,6 +101,23 @@ fn send(port: u16, is_native: bool, bytes: &[u8]) -> std::io::Result<TcpStream> 
         stream.read_exact(&mut [0])?;
     }
     stream.write_all(bytes).map(|()| stream)
+}
+
+#[test]
+#[ignore = "step memory: needs Docker"]
+fn member_refuses_to_start_in_512_mib() {
+    let container = Container(format!("shkvtestsmall{}", std::process::id()));
+    docker(&["run", "--detach", "--name", &container.0, "--memory", "512m", &image(), "up", "--data", "/data"])
+        .unwrap();
+    let state = || docker(&["inspect", "--format", "{{.State.Status}} {{.State.ExitCode}}", &container.0]).unwrap();
+    let until = Instant::now() + LOAD_TIME;
+    while !state().starts_with("exited") {
+        assert!(Instant::now() < until, "the member runs");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    let logs = std::process::Command::new("docker").args(["logs", &container.0]).output().unwrap();
+    let text = String::from_utf8_lossy(&logs.stderr);
+    assert!(text.contains("has 512 MiB of memory") && text.contains("1 GiB"), "{}: {text}", state());
 }
 
 #[tokio::test(flavor = "multi_thread")]

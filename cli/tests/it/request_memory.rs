@@ -1,4 +1,4 @@
-//! Requests that together exceed the memory for requests are read in turn, and all end.
+//! Requests that together exceed their memory, or the connections, are served in turn or refused. All of them end.
 
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 
@@ -116,4 +116,40 @@ fn silent_transaction_gives_way_to_other_requests() {
         stream.get_mut().write_all(b"EXEC\r\n").unwrap();
         assert_eq!(last_of_lines(&mut stream, 2), "$-1");
     }
+}
+
+#[test]
+fn pipeline_beyond_the_pools_ends_with_refusals() {
+    const STEPS: usize = 5_000;
+    let (_data, cluster) = start(&FLAGS);
+    let mut stream = connect(&cluster, "redis");
+    stream.get_mut().write_all(format!("SET large {}\r\n", "v".repeat(10_000)).as_bytes()).unwrap();
+    assert_eq!(last_of_lines(&mut stream, 1), "+OK");
+    let step = format!("GET large\r\n{}INCR steps\r\n", set(10_000));
+    stream.get_mut().write_all(step.repeat(STEPS).as_bytes()).unwrap();
+    let replies = Vec::from_iter(stream.lines().map(Result::unwrap).filter(|line| !line.starts_with('v')));
+    assert_eq!(replies.len(), 3 * STEPS);
+    assert!(replies[3 * STEPS - 1].starts_with("-TRYAGAIN"), "{}", replies[3 * STEPS - 1]);
+    let mut other = connect(&cluster, "redis");
+    other.get_mut().write_all(b"INCRBY steps 0\r\n").unwrap();
+    let acknowledged = replies.iter().filter(|reply| reply.starts_with(':')).count();
+    assert_eq!(last_of_lines(&mut other, 1), format!(":{acknowledged}"));
+}
+
+/// Sends the head of an HTTP request, and returns the connection with the first line of the response.
+fn send_head(addr: &str, line: &str, headers: &str) -> (BufReader<TcpStream>, String) {
+    let mut stream = BufReader::new(TcpStream::connect(addr).unwrap());
+    stream.get_mut().set_read_timeout(Some(TIMEOUT)).unwrap();
+    stream.get_mut().write_all(format!("{line} HTTP/1.1\r\nhost: localhost\r\n{headers}\r\n").as_bytes()).unwrap();
+    let status = last_of_lines(&mut stream, 1);
+    (stream, status)
+}
+
+#[test]
+fn upload_without_memory_is_refused_before_it_starts() {
+    let (_data, cluster) = start(&FLAGS);
+    let addr = cluster.ready()["http"].as_str().unwrap().trim_start_matches("http://").to_owned();
+    let headers = format!("content-length: {}\r\nexpect: 100-continue\r\nshkv-deadline-ms: 200\r\n", 16 << 20);
+    let uploads = [(); 3].map(|()| send_head(&addr, "PUT /v1/kv/default/k", &headers));
+    assert_eq!(uploads.map(|(_, status)| status[9..12].to_owned()), ["100", "100", "503"]);
 }
