@@ -29,6 +29,16 @@ impl History {
         Ok(())
     }
 
+    /// Drops the events from the first one that lacks its old value. As in etcd, a watcher that resumes exactly at a
+    /// compacted revision gets such events.
+    pub(super) fn end_before_compacted_revision(&mut self) {
+        let lacks_old_value = |event: &Value| event.get("prev_kv").is_none() && number(&event["kv"]["version"]) != 1;
+        let compacted = self.0.iter().find(|(_, events)| events.iter().any(lacks_old_value));
+        if let Some(revision) = compacted.map(|(revision, _)| *revision) {
+            self.0.split_off(&revision);
+        }
+    }
+
     /// Returns the keys at a revision, as a range returns them. Checks the previous state of each event on the way.
     pub(super) fn state_at(&self, revision: i64) -> Result<Vec<Value>, String> {
         let mut state = BTreeMap::new();

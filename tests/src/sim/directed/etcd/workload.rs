@@ -168,7 +168,11 @@ impl EtcdClients {
         for lease in (1..).take_while(|_| self.is_running()) {
             let mut renewed = Instant::now();
             // A repeated grant is refused, but the lease then also began after the first one was sent.
-            self.call_until_answered("lease/grant", &json!({ "ID": lease, "TTL": LEASE_TTL.as_secs() })).await;
+            let grant = json!({ "ID": lease, "TTL": LEASE_TTL.as_secs() });
+            if self.call_until_answered("lease/grant", &grant).await["code"] == NO_SPACE {
+                sleep(PAUSE).await;
+                continue;
+            }
             let puts = ["lease/a", "lease/b"].map(|key| put(key, &format!("lease{lease}"), lease));
             self.call("kv/txn", &json!({ "success": puts })).await;
             for round in 0.. {
@@ -236,6 +240,7 @@ impl EtcdClients {
             }
         }
         if self.has_met_compaction() {
+            self.watched.lock().iter_mut().for_each(History::end_before_compacted_revision);
             history = self.watched.lock().iter().max_by_key(|it| it.last_revision()).cloned().unwrap_or_default();
             last = history.last_revision();
         }
