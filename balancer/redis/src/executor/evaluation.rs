@@ -10,7 +10,7 @@ use crate::commands::command::Command;
 use crate::storage::capacity::{Capacity, EXTRA_TIME_MAX, thread_time, time_for_size};
 use crate::storage::loader::Loader;
 use crate::storage::rows::RowSet;
-use shkv_net::platform;
+use shkv_net::platform::worker::Worker;
 use shkv_proto::message::{Failure, RefusalCode};
 use std::sync::Arc;
 use std::time::Duration;
@@ -125,28 +125,27 @@ async fn run_on_thread(
     let (began, worked_before) = (Instant::now(), access.deadline().worked);
     let _permit =
         timeout_at(access.deadline().latest(), access.executor.threads.acquire()).await.map_err(|_| exhausted())?;
-    if platform::is_simulated() {
-        let pass = run(requests.iter().map(|request| (&request.transaction, request.seed)), first_us, rows);
-        tokio::time::sleep(rows.simulated_time()).await;
-        access.set_worked(worked_before + began.elapsed());
-        return Ok(pass);
-    }
     let transactions: Vec<_> = requests.iter().map(|request| (request.transaction.clone(), request.seed)).collect();
-    let ((loader, mut needs), mut moved) = (Loader::new(waits), std::mem::take(rows));
+    let (loader, needs) = Loader::new(waits);
+    let mut moved = std::mem::take(rows);
     moved.set_loader(Some(Arc::new(loader)));
-    let thread = tokio::task::spawn_blocking(move || {
+    let mut worker = Worker::start(needs, move || {
         let pass = run(transactions.iter().map(|(transaction, seed)| (transaction, *seed)), first_us, &mut moved);
         moved.set_loader(None); // closes the channel
         (pass, moved)
     });
     let mut loaded = Ok(());
     access.heavy.set(0, 0); // each wait is a short step
-    while let Some(needed) = needs.recv().await {
+    while let Some(needed) = worker.next_request().await {
         access.set_worked(worked_before + began.elapsed());
         loaded = loaded.and(access.load_needed(needed).await);
     }
     let pass;
-    (pass, *rows) = thread.await.map_err(|error| Failure::Busy { retry_after_ms: 0, text: error.to_string() })?;
+    let failed = || Failure::Busy { retry_after_ms: 0, text: "the thread of the evaluation has failed".into() };
+    (pass, *rows) = worker.finish().await.ok_or_else(failed)?;
+    if !rows.simulated_time().is_zero() {
+        tokio::time::sleep(rows.simulated_time()).await;
+    }
     access.heavy.set(rows.states.len(), pass.bytes);
     tokio::task::yield_now().await; // the next step is run as that requires
     loaded?;

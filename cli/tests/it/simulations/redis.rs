@@ -116,6 +116,13 @@ fn scripts_that_list_keys_are_isolated_and_do_not_starve() {
 }
 
 #[test]
+fn scripts_that_wait_for_rows_are_isolated_and_deterministic() {
+    let [first, second] = [(); 2].map(|()| (directed::CHAINED_SCRIPTS.run)(1, None));
+    assert_valid(&first);
+    assert_eq!(first.trace, second.trace);
+}
+
+#[test]
 fn watch_notices_a_key_that_comes_and_goes_during_exec() {
     assert_directed_valid(directed::WATCHED_LOCK, 1);
 }

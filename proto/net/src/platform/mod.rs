@@ -11,6 +11,7 @@ mod net_sim;
 pub mod notify;
 #[cfg(debug_assertions)]
 pub mod sim;
+pub mod worker;
 
 use rand::RngExt;
 use std::path::{Path, PathBuf};

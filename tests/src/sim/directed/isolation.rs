@@ -1,4 +1,5 @@
-//! Scenarios in which Redis commands depend on keys that do not exist: flushes, listings, and `WATCH` of a missing key.
+//! Scenarios in which Redis commands depend on keys that they do not name, or that do not exist: flushes, listings,
+//! chains of rows, and `WATCH` of a missing key.
 
 use super::flushes::{Addrs, create_database, run_flushes};
 use super::{NODES, Scenario, delay, restart};
@@ -20,6 +21,11 @@ pub const FLUSHES_BESIDE_TRANSACTIONS: Scenario =
 pub const LISTING_SCRIPTS: Scenario =
     Scenario { name: "listing-scripts", run: |seed, bug| run_flushes(seed, bug, number_by_listing) };
 
+/// Scripts at two balancers follow a chain that is so long that they wait for its rows and pages, and increment its
+/// counters. A balancer restarts meanwhile.
+pub const CHAINED_SCRIPTS: Scenario =
+    Scenario { name: "chained-scripts", run: |seed, bug| run_flushes(seed, bug, follow_chains) };
+
 /// A far client increments a key while a lock is missing, and a near one while it holds that lock.
 pub const WATCHED_LOCK: Scenario =
     Scenario { name: "watched-lock", run: |seed, bug| run_flushes(seed, bug, increment_beside_a_lock) };
@@ -32,6 +38,14 @@ const FLUSHES: usize = 6;
 const SCRIPT_CLIENTS: usize = 4;
 const SCRIPT_CALLS: usize = 8;
 const NUMBERING_SCRIPT: &str = "EVAL return(redis.call('SET',ARGV[1],#redis.call('KEYS','n:*'))) 0";
+const CHAINS: usize = 6;
+/// Number of links in a chain; more than the evaluations that only collect what they miss.
+const LINKS: usize = 12;
+/// Follows the chain `ARGV[1]`, and increments the counter of each link. Returns the counters, and then the last item of
+/// a list with several pages.
+const CHAIN_SCRIPT: &str = "EVAL local\tc,r=ARGV[1],{};local\tk=redis.call('GET',c..'>0');while\tk\tdo\t\
+    r[#r+1]=redis.call('INCR',c..'#'..k);k=redis.call('GET',c..'>'..k)end;\
+    r[#r+1]=#r>0\tand\tredis.call('LINDEX',c..'@'..#r,-1);return\tr 0";
 const WATCHES: usize = 90;
 
 async fn pause(ms_max: u64) {
@@ -143,6 +157,52 @@ async fn number_keys(addrs: &Addrs, client: usize) -> Result<Vec<String>, String
         }
     }
     Ok(keys)
+}
+
+fn follow_chains(run: &mut Run) {
+    let shards = run.sim.rng.random_range(1..4);
+    let addrs = create_database(run, shards);
+    run.stop_delaying_reads();
+    let result = run.start_task(async move {
+        for chain in 0..CHAINS {
+            follow_chain(&addrs, chain).await?;
+        }
+        Ok(())
+    });
+    let ms = run.sim.rng.random_range(100..2_000);
+    run.run_for(ms);
+    run.sim.end(run.cluster.balancers[0], ConnectionLoss::Reset);
+    run.cluster.start_balancer(&mut run.sim, 0);
+    if let Some(Err(violation)) = run.finish_task("scripts that follow chains", &result) {
+        run.violations.push(violation);
+    }
+}
+
+/// Creates a chain, whose keys no balancer can predict yet, and lets all clients follow it at once.
+async fn follow_chain(addrs: &Addrs, chain: usize) -> Result<(), String> {
+    let links = (0..LINKS).fold("MSET".to_owned(), |line, link| format!("{line} {chain}>{link} {}", link + 1));
+    addrs.execute(&links).await;
+    let items = (0..200).fold(String::new(), |line, item| format!("{line} {item:0100}"));
+    addrs.execute(&format!("RPUSH {chain}@{LINKS}{items} last")).await;
+    let script = format!("{CHAIN_SCRIPT} {chain}");
+    let replies = join_all((0..SCRIPT_CLIENTS).map(|client| addrs.send(client % 2, &script))).await;
+    let mut numbers = BTreeSet::new();
+    for (client, reply) in replies.into_iter().enumerate() {
+        match reply {
+            Reply::Values(values) => {
+                let expected = std::iter::repeat_n(values[0].as_str(), LINKS).chain(["last"]);
+                if !values.iter().eq(expected) || !numbers.insert(values[0].clone()) {
+                    return Err(format!("a chain is not isolated: {values:?} after {numbers:?}"));
+                }
+            }
+            // The first balancer restarts.
+            Reply::Unknown if client % 2 == 0 => {}
+            Reply::Failed(error) if client % 2 == 0 && error.starts_with("LOADING") => {}
+            Reply::Unknown => return Err("a script that follows a chain has no outcome".into()),
+            Reply::Failed(error) => return Err(format!("a script that follows a chain fails: {error}")),
+        }
+    }
+    Ok(())
 }
 
 fn increment_beside_a_lock(run: &mut Run) {

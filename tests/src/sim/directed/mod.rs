@@ -63,7 +63,7 @@ pub use full_disks::{FULL_DISK_KINDS, FULL_DISKS, NEEDED_FULL_FOLLOWER};
 pub use growth::{SIZE, SLOTS};
 pub use idempotency::IDEMPOTENCY_KEYS;
 pub use in_flight::{ENTRIES_IN_FLIGHT, OVERWRITTEN_ENTRIES};
-pub use isolation::{FLUSHES_BESIDE_TRANSACTIONS, LISTING_SCRIPTS, WATCHED_LOCK};
+pub use isolation::{CHAINED_SCRIPTS, FLUSHES_BESIDE_TRANSACTIONS, LISTING_SCRIPTS, WATCHED_LOCK};
 pub use jobs::{KILLED_RESTORES, LATE_CLOSES};
 pub use late_attempts::LATE_ATTEMPTS;
 pub use leaders::{
@@ -95,7 +95,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 92] = [
+pub const ALL: [Scenario; 93] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -164,6 +164,7 @@ pub const ALL: [Scenario; 92] = [
     HALF_A_FLUSH,
     FLUSHES_BESIDE_TRANSACTIONS,
     LISTING_SCRIPTS,
+    CHAINED_SCRIPTS,
     WATCHED_LOCK,
     LATE_ATTEMPTS,
     QUOTAS,
