@@ -123,7 +123,10 @@ async fn serve_connection(
             connection.await
         }
         () = dismissed.cancelled() => Err("the balancer is cut off".into()), // watches and leases move to another member
-        () = peer.stalled.cancelled() => Err("the client does not read, and others need the memory".into()),
+        () = peer.stalled.cancelled() => {
+            tracing::warn!("disconnecting an etcd client that does not read, because others need the memory");
+            Ok(())
+        }
         () = unauthenticated => Err("the client has not authenticated in time".into()),
     }
 }

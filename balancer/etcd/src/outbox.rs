@@ -4,7 +4,7 @@
 
 use crate::budget::Reservation;
 use crate::messages::{Event, Message, WatchResponse};
-use crate::payload::Payload;
+use crate::payload::{Payload, unless_stalled};
 use crate::status::Status;
 use crate::transport::{Encoding, PREFIX_BYTES, Reply, grpc_status};
 use bytes::Bytes;
@@ -129,9 +129,24 @@ impl Outbox {
 
     /// Waits until a large message is sent, so that a stream holds only one.
     async fn send_large(&self, start: Vec<u8>, rest: Bytes) -> Result<(), Status> {
+        if self.encoding == Encoding::Grpc {
+            return self.send_in_parts(&start, &rest).await;
+        }
         let (data, sent) = Payload::large(start, rest, self.budget.clone(), self.stalled.clone());
         let queued = async { self.sender.send(Frame::data(data)).await.map_err(|_| Status::STOPPED) };
         tokio::join!(biased; queued, sent).0
+    }
+
+    /// Sends small copies, so that a call that is not read can end without the other calls of its connection.
+    async fn send_in_parts(&self, start: &[u8], rest: &[u8]) -> Result<(), Status> {
+        for part in start.chunks(SMALL_BYTES_MAX).chain(rest.chunks(SMALL_BYTES_MAX)) {
+            let Some(place) = unless_stalled(&self.budget, self.sender.reserve()).await else {
+                tracing::warn!("ending an etcd call whose client does not read, because others need the memory");
+                return Err(Status::NOT_READ);
+            };
+            place.map_err(|_| Status::STOPPED)?.send(Frame::data(part.to_vec().into()));
+        }
+        Ok(())
     }
 
     async fn unless_closed<T>(&self, wait: impl Future<Output = T>) -> Result<T, Status> {

@@ -1,16 +1,30 @@
 //! The bytes of one message, which hyper keeps for as long as the client does not read.
 //!
-//! A message is never split into several frames of its body. Each would be a chunk of HTTP/1.1, and clients such as
-//! etcd3gw parse each chunk as a message.
+//! A message of the gateway is never split into several frames of its body. Each would be a chunk of HTTP/1.1, and
+//! clients such as etcd3gw parse each chunk as a message.
 
 use bytes::buf::Chain;
 use bytes::{Buf, Bytes};
 use shkv_net::budget::{Budget, SILENCE_MAX};
 use std::io::IoSlice;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
+
+/// Awaits the progress of a client. Returns `None` if it takes [`SILENCE_MAX`] while others need the budget.
+pub(crate) async fn unless_stalled<T>(budget: &Budget, progress: impl Future<Output = T>) -> Option<T> {
+    let mut progress = pin!(progress);
+    loop {
+        let refusals = budget.refusals();
+        match timeout(SILENCE_MAX, progress.as_mut()).await {
+            Ok(result) => return Some(result),
+            Err(_) if budget.is_scarce() || budget.refusals() != refusals => return None,
+            Err(_) => {}
+        }
+    }
+}
 
 /// An encoded message.
 pub(crate) struct Payload {
@@ -38,10 +52,8 @@ impl Payload {
         let dropped = CancellationToken::new();
         let progress = Some((has_advanced.clone(), dropped.clone().drop_guard()));
         let sent = async move {
-            let mut refusals = budget.refusals();
-            while timeout(SILENCE_MAX, dropped.cancelled()).await.is_err() {
-                let has_refused = std::mem::replace(&mut refusals, budget.refusals()) != refusals;
-                if !has_advanced.swap(false, Ordering::Relaxed) && (has_refused || budget.is_scarce()) {
+            while unless_stalled(&budget, dropped.cancelled()).await.is_none() {
+                if !has_advanced.swap(false, Ordering::Relaxed) {
                     stalled.cancel();
                 }
             }

@@ -77,6 +77,7 @@ statuses! {
     LEADER_CHANGED = Unavailable "etcdserver: leader changed";
     STOPPED = Unavailable "etcdserver: server stopped";
     TIMED_OUT = Unavailable "etcdserver: request timed out";
+    NOT_READ = Unavailable "shkv: the client does not read this call, and others need the memory";
     UNKNOWN_SERVICE = NotFound "unknown service";
     NO_SNAPSHOTS = Unimplemented "shkv: etcd's snapshots are not implemented; use `shkv backup`";
     SESSION_EXPIRED = Unknown "mutex: session is expired";

@@ -106,10 +106,10 @@ pub(crate) async fn observe(call: &Call, name: &[u8], needs_leader: bool, outbox
         let mut response = range::range(call, &queue.first(), &mut memory).await?;
         let revision = response.header.map_or(0, |header| header.revision);
         let mut leader = response.kvs.first().map(|kv| kv.key.clone());
+        drop(memory); // observers that wait for more while they hold some could block each other
         if let Some(kv) = response.kvs.pop() {
             observer.send(revision, kv).await?;
         }
-        drop(memory);
 
         // Follows the events until the leader's key is deleted, or events were missed.
         changes.skip_through(revision);

@@ -168,3 +168,32 @@ fn call_that_crosses_a_stop_ends_no_earlier_one() {
     connection.send(DATA, END_STREAM, earlier, &framed(b""));
     while connection.receive().0 != HEADERS {}
 }
+
+#[test]
+fn unread_calls_end_without_their_connection() {
+    const UNREAD: usize = 60;
+    let (_data, _cluster, etcd) = start(&["--balancer-memory-bytes", "416MiB"]);
+    let first = etcd.put("first", "");
+    let mut connection = Connection::open(&etcd.addr);
+    connection.send(SETTINGS, 0, 0, b"\0\x04\0\0\0\0"); // no call has a window for its responses
+    let mut watch = |key: &str| {
+        let stream = connection.start(b"", "Watch/Watch");
+        let create = [&b"\x0a"[..], &with_length(key), &[0x18, first as u8]].concat();
+        connection.send(DATA, 0, stream, &framed(&[&b"\x0a"[..], &with_length(create)].concat()));
+        stream
+    };
+    let keys = Vec::from_iter((0..UNREAD).map(|number| format!("unread/{number}")));
+    let unread = Vec::from_iter(keys.iter().map(|key| watch(key)));
+    let read = watch("read");
+
+    // These events exceed the memory, so the last puts succeed only after some calls have ended.
+    for key in &keys {
+        let put = put_op(key, vec![b'v'; 1 << 20])["request_put"].take();
+        wait_for_blocking("a put finds memory", || etcd.try_call("kv/put", &put), |it| it.get("error").is_none());
+    }
+    etcd.put("read", "awaited");
+    connection.send(WINDOW_UPDATE, 0, read, b"\x40\0\0\0");
+    while !connection.receive().1.windows(7).any(|bytes| bytes == b"awaited") {}
+    connection.send(WINDOW_UPDATE, 0, unread[0], b"\x40\0\0\0");
+    while connection.receive().0 != HEADERS {} // its trailers
+}
