@@ -42,8 +42,10 @@ struct State {
     line: Semaphore,
     /// Wakes the first waiter.
     changed: Notify,
-    /// When a waiter was last served, or the line began.
+    /// When a waiter was last served, or the wait began.
     progress: Mutex<Option<Instant>>,
+    /// Whether the last waiter has given up, and no charge has changed since. The next one then continues its wait.
+    has_given_up: AtomicBool,
 }
 
 /// A reference to a [`Budget`] that does not keep it.
@@ -71,6 +73,7 @@ impl Budget {
             line: Semaphore::new(1),
             changed: Notify::new(),
             progress: Mutex::new(None),
+            has_given_up: AtomicBool::new(false),
         }))
     }
 
@@ -183,12 +186,13 @@ impl Budget {
             return granted;
         }
         let waiting = async {
-            let _waiter = Waiter::new(&self.0);
+            let mut waiter = Waiter::new(&self.0);
             let _first = self.0.line.acquire().await;
             loop {
                 let changed = self.0.changed.notified();
                 if let Some(granted) = grant() {
                     *self.0.progress.lock() = Some(Instant::now());
+                    waiter.is_served = true;
                     return granted;
                 }
                 changed.await;
@@ -200,26 +204,32 @@ impl Budget {
     fn wake(&self) {
         if self.has_waiters() {
             self.0.changed.notify_waiters();
+        } else if self.0.has_given_up.load(SeqCst) {
+            self.0.has_given_up.store(false, SeqCst);
         }
     }
 }
 
 /// Counts a task among the waiters.
-struct Waiter<'a>(&'a State);
+struct Waiter<'a> {
+    state: &'a State,
+    is_served: bool,
+}
 
 impl<'a> Waiter<'a> {
     fn new(state: &'a State) -> Self {
         let mut progress = state.progress.lock();
-        if state.waiters.fetch_add(1, SeqCst) == 0 {
+        if state.waiters.fetch_add(1, SeqCst) == 0 && !state.has_given_up.load(SeqCst) {
             *progress = Some(Instant::now());
         }
-        Self(state)
+        Self { state, is_served: false }
     }
 }
 
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
-        self.0.waiters.fetch_sub(1, SeqCst);
+        self.state.has_given_up.store(!self.is_served, SeqCst);
+        self.state.waiters.fetch_sub(1, SeqCst);
     }
 }
 

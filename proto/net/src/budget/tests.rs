@@ -159,3 +159,22 @@ async fn stall_counts_from_the_last_grant() {
     let _held = second.await.unwrap();
     assert_eq!(budget.stalled_for(), Duration::ZERO);
 }
+
+#[tokio::test(start_paused = true)]
+async fn stall_includes_the_waiters_that_have_given_up() {
+    let budget = Budget::new("test", 1);
+    let wait_in_vain = async || {
+        tokio::select! {
+            _ = budget.acquire(1) => panic!("it is granted"),
+            stalled = async {
+                tokio::time::sleep(Duration::from_secs(5)).await;
+                budget.stalled_for().as_secs()
+            } => stalled,
+        }
+    };
+    let held = budget.acquire(1).await;
+    assert_eq!([wait_in_vain().await, wait_in_vain().await], [5, 10]);
+    drop(held);
+    let _held = budget.acquire(1).await;
+    assert_eq!(wait_in_vain().await, 5);
+}
