@@ -50,9 +50,12 @@ impl ErrorFormat {
         }
     }
 
-    /// Returns an error response. The error code is the name of the status, such as `bad_request`.
+    /// Returns an error response for a request without effect. The error code is the name of the status, such as
+    /// `bad_request`; for 503 it is that of the store's refusals.
     pub(crate) fn error(self, status: StatusCode, message: &str) -> Response {
-        let code = status.canonical_reason().unwrap_or("error").to_lowercase().replace([' ', '-'], "_");
+        let name =
+            if status == StatusCode::SERVICE_UNAVAILABLE { Some("unavailable") } else { status.canonical_reason() };
+        let code = name.unwrap_or("error").to_lowercase().replace([' ', '-'], "_");
         with_retry(json_answer(status, &self.body(&code, message)))
     }
 
