@@ -185,6 +185,9 @@ async fn read_once(cluster: &Arc<Cluster>) -> Result<Option<Vec<SystemRow>>, Sys
 pub(crate) async fn catch_up(cluster: &Arc<Cluster>, until: Instant) -> Result<(), Failure> {
     let busy =
         |text: String| Failure::Busy { retry_after_ms: 100, text: format!("cannot read the newest shard map: {text}") };
+    if cluster.with_routes(|routes| routes.map().epoch == Epoch::NONE) {
+        cluster.newer_map(Epoch::NONE, until).await;
+    }
     let meta = loop {
         match tokio::time::timeout_at(until, get(cluster, META)).await {
             Ok(Ok(meta)) => break meta,

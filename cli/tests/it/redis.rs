@@ -112,7 +112,7 @@ pub(crate) fn execute(redis: &mut Redis, line: &str) -> String {
 }
 
 pub(crate) fn is_executed(reply: &str) -> bool {
-    !reply.starts_with("TRYAGAIN") && !reply.starts_with("LOADING")
+    !reply.starts_with("TRYAGAIN")
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -218,7 +218,7 @@ impl Segment {
         let now = Instant::now();
         let route = Route::choose(self, connection, earlier_lane.is_some(), now);
         let mut pending = connection.pending.lock();
-        let first = pending.begin(self.calls.drain(..), route.path(), self.protocol, now);
+        let first = pending.begin(self.calls.drain(..), Some(route.path()), self.protocol, now);
         pending.keep_until_answered(first + last_executed as u64, admitted.permit, now);
         if let Some(reads) = self.last_reads(connection, first, last_executed) {
             pending.keep_repeatable(reads);
@@ -280,10 +280,6 @@ impl Segment {
             executor.submit(requests.into_iter().map(|request| request.in_order_of(connection.id)).collect());
         };
         match route {
-            Route::Loading => {
-                let loading = Reply::Error("LOADING the balancer does not know the cluster's shards yet".into());
-                self.answer(connection, first, &loading);
-            }
             Route::Gets(target, routes) => {
                 gets::send(connection, &routes, &target, first, &self.entries);
                 self.entries.clear();

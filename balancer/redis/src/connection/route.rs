@@ -13,17 +13,15 @@ use crate::commands::command::Command;
 use crate::executor::{Hold, blind_puts};
 use crate::storage::names::Resolved;
 use shkv_client::connection::Op;
+use shkv_proto::KeyspaceId;
 use shkv_proto::route::Routes;
 use shkv_proto::slots::HashFunction;
-use shkv_proto::{Epoch, KeyspaceId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::Instant;
 
 /// How the commands of a segment are executed.
 pub(super) enum Route {
-    /// Not at all, because the balancer has no map yet.
-    Loading,
     /// They are `GET`s, which are sent to their shards.
     Gets(Target, Arc<Routes>),
     /// They are sent to their shards as writes.
@@ -39,16 +37,13 @@ impl Route {
     /// unanswered when they were read.
     pub(super) fn choose(segment: &Segment, connection: &Connection, is_streaming: bool, now: Instant) -> Self {
         let server = &connection.server;
-        let resolved = Resolved::cached(&server.store, segment.database);
-        if resolved.as_ref().is_some_and(|resolved| resolved.epoch() == Epoch::NONE) {
-            return Self::Loading;
-        }
         // Behind queued commands it is faster to join the queue than to wait for them.
         if is_streaming && !connection.allows(Path::Read) {
             return Self::Queued;
         }
         let writes = segment.writes();
         let bypass = || {
+            let resolved = Resolved::cached(&server.store, segment.database);
             let Resolved { keyspace, routes } = resolved.filter(|_| segment.tracker.is_none())?;
             let target = Target {
                 database: segment.database,
@@ -69,12 +64,11 @@ impl Route {
     }
 
     /// Returns what orders the later commands of the connection.
-    pub(super) fn path(&self) -> Option<Path> {
+    pub(super) fn path(&self) -> Path {
         match self {
-            Self::Loading => None,
-            Self::Gets(..) | Self::Reads => Some(Path::Read),
-            Self::Direct(..) => Some(Path::Alone),
-            Self::Queued => Some(Path::Queued),
+            Self::Gets(..) | Self::Reads => Path::Read,
+            Self::Direct(..) => Path::Alone,
+            Self::Queued => Path::Queued,
         }
     }
 }

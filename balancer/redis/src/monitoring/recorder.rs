@@ -8,7 +8,7 @@ use crate::resp::reply::Reply;
 use tokio::time::Instant;
 
 /// Codes of the errors with which Redis refuses a command before it executes it.
-const REJECTIONS: [&str; 4] = ["LOADING", "NOAUTH", "NOPERM", "OOM"];
+const REJECTIONS: [&str; 3] = ["NOAUTH", "NOPERM", "OOM"];
 
 /// A recorder of commands that end at the same time. The counters are complete once it is dropped.
 pub(crate) struct Recorder<'a> {

@@ -53,7 +53,12 @@ pub(crate) async fn resolve(store: &Store, database: usize, options: &RequestOpt
     loop {
         match Resolved::cached(store, database) {
             Some(resolved) if resolved.keyspace.is_some() || is_latest => return Ok(resolved),
-            Some(_) => {
+            Some(resolved) => {
+                // Commands wait for a balancer's first map. After `LOADING`, clients would repeat their whole pipeline,
+                // whose later commands may have been executed.
+                if resolved.epoch() == Epoch::NONE {
+                    let _ = store.catch_up(options).await; // the lookup reports why there is no map
+                }
                 store.find_keyspace(DATABASES[database], options).await?;
                 is_latest = true;
             }

@@ -195,9 +195,7 @@ async fn follow_chain(addrs: &Addrs, chain: usize) -> Result<(), String> {
                     return Err(format!("a chain is not isolated: {values:?} after {numbers:?}"));
                 }
             }
-            // The first balancer restarts.
-            Reply::Unknown if client % 2 == 0 => {}
-            Reply::Failed(error) if client % 2 == 0 && error.starts_with("LOADING") => {}
+            Reply::Unknown if client % 2 == 0 => {} // its balancer has restarted
             Reply::Unknown => return Err("a script that follows a chain has no outcome".into()),
             Reply::Failed(error) => return Err(format!("a script that follows a chain fails: {error}")),
         }

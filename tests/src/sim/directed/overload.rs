@@ -1,11 +1,12 @@
 //! Scenarios in which Redis clients send more than a balancer can start, or time out.
 
 use super::fairness::{Connection, connect};
-use super::{ClientResult, Scenario, other_nodes, run_directed};
+use super::{ClientResult, NODES, Scenario, delay, other_nodes, run_directed};
 use crate::sim::redis_workload::{Reply, read_line, send_pipeline, send_pipeline_within};
 use crate::sim::run::{Run, SeedReport};
 use crate::sim::swap_workload::SWAPS_FROM;
 use futures_util::future::{join, join_all};
+use shkv_net::platform::sim::ConnectionLoss;
 use shkv_node::inspect::Bug;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
@@ -26,6 +27,10 @@ pub const ABANDONED_FLUSHES: Scenario =
 /// More clients than a lane admits send a job and close, so that their first reply causes a reset. No job is dropped.
 pub const CLOSING_CROWD: Scenario =
     Scenario { name: "closing-crowd", run: |seed, bug| run_on_one_shard(seed, bug, send_and_close) };
+
+/// Commands reach a restarted balancer before its first map. They wait for it, and all are executed.
+pub const EARLY_COMMANDS: Scenario =
+    Scenario { name: "early-commands", run: |seed, bug| run_on_one_shard(seed, bug, send_before_first_map) };
 
 /// A long pipeline, and then more pipelines than a lane admits, meet a shard without a majority. Each is refused before
 /// its client repeats it.
@@ -211,4 +216,19 @@ fn stall_lane(run: &mut Run) {
         join_all((1..=100).map(|client| count(client, 50))).await.into_iter().collect()
     });
     hosts.iter().for_each(|host| run.sim.pause(*host, false));
+}
+
+fn send_before_first_map(run: &mut Run) {
+    run.stop_usual_clients();
+    let addr = prepare(run).remove(0);
+    let balancer = run.cluster.balancers[0];
+    let ip = run.sim.hosts[balancer].ip;
+    NODES.for_each(|node| run.sim.net.set_link(ip, run.node_ip(node), delay(20..40)));
+    run.sim.end(balancer, ConnectionLoss::Reset);
+    run.cluster.start_balancer(&mut run.sim, 0);
+    run.run_clients("commands at a balancer that starts", async move {
+        let send = async |line: &str| execute(&mut connect(&addr).await, line.into()).await;
+        let replies = join_all(["INCR early", "SET early/b 1", "EXISTS absent", "DBSIZE"].map(send)).await;
+        Ok(replies.into_iter().try_for_each(|reply| reply.map(drop))?)
+    });
 }
