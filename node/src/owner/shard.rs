@@ -41,9 +41,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Maximum bytes of writes that wait for one shard; further writes are refused as busy.
-const QUEUED_BYTES_MAX: usize = 16 << 20;
-
 /// Maximum number of elements in [`Shard::learned_nodes`].
 const LEARNED_NODES_MAX: usize = 2 * REPLICAS_MAX as usize;
 

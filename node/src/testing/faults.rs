@@ -391,6 +391,8 @@ pub enum Bug {
     OneEntryInFlight = 340,
     /// A deposed leader keeps entries in flight until others with their indexes are applied.
     OverwrittenEntriesAwaited = 341,
+    /// A shard whose queue is full of large writes also refuses small ones.
+    SmallWritesRefused = 343,
     /// Voters campaign at fixed times, however long a round trip takes.
     ElectionIgnoresDistance = 342,
     /// A shard clock is set back while expired rows are stored.
@@ -440,7 +442,7 @@ impl Bug {
     pub const OF_BLOCKS: [Self; 3] = [Self::StepSkipsRun, Self::TombstoneDroppedEarly, Self::FilterLacksKey];
 
     /// All bugs.
-    pub const ALL: [Self; 125] = [
+    pub const ALL: [Self; 126] = [
         Self::StepSkipsRun,
         Self::TombstoneDroppedEarly,
         Self::FilterLacksKey,
@@ -452,6 +454,7 @@ impl Bug {
         Self::ApplyOutrunsDisk,
         Self::OneEntryInFlight,
         Self::OverwrittenEntriesAwaited,
+        Self::SmallWritesRefused,
         Self::ElectionIgnoresDistance,
         Self::AckBeforeSync,
         Self::VoteForgotten,

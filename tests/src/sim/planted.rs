@@ -286,6 +286,7 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         Bug::WindowsUnbounded => aimed(directed::BURST, &["redis: SET absent/"]),
         Bug::SlowIsDead => aimed(directed::THROTTLED_WRITES, &["redis: SET throttled/", "redis: INCR throttled/"]),
         Bug::NoOverdraft => aimed(directed::TINY_POOLS, &["memory: a transaction"]),
+        Bug::SmallWritesRefused => aimed(directed::WRITES_BESIDE_UPLOADS, &["a small write takes"]).long(),
         Bug::ChargeKept => aimed(directed::TINY_POOLS, &["memory: without clients"]),
         Bug::ClaimsIgnored => aimed(directed::BUSY_KEY_AT_TWO_BALANCERS, &["a command is starved"]),
         Bug::RepliesOvertake | Bug::RevisionIgnoresLocks => aimed(directed::CACHES, &["a cache is stale"]),

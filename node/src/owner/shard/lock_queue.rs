@@ -108,6 +108,11 @@ impl LockQueue {
         self.requests.is_empty()
     }
 
+    /// Returns the number of requests.
+    pub(super) fn len(&self) -> usize {
+        self.requests.len()
+    }
+
     /// Returns the size of the writes that wait.
     pub(super) fn bytes(&self) -> usize {
         self.bytes

@@ -1,17 +1,35 @@
 //! Responds to the clients that wait for writes of a shard.
 
 use super::lock_queue::still_locked;
-use super::{QUEUED_BYTES_MAX, Shard, Waiters};
+use super::{Shard, Waiters};
 use crate::log::{EntryId, LogEntry};
 use crate::machine::{self, WriteKind};
 use crate::owner::{Footprint, Turn, WriteJob};
 #[cfg(debug_assertions)]
-use crate::testing::faults;
+use crate::testing::faults::{self, Bug, planted};
+use shkv_net::member;
 use shkv_proto::codec;
 use shkv_proto::message::{BatchOp, Failure, Finish};
 use tokio::sync::oneshot;
 
+/// Bytes of waiting writes from which a shard refuses further ones as busy; the same with tiny pools.
+const QUEUED_BYTES_MAX: usize = 16 << 20;
+const TINY_QUEUED_BYTES_MAX: usize = 256 << 10;
+/// Number of waiting writes up to which a small one is queued beyond that limit, and its size. One large value fills
+/// the queue, and the renewal of a lock would have to arrive just between two of them.
+const SMALL_WRITES_MAX: usize = 1_024;
+const SMALL_WRITE_BYTES_MAX: usize = 8 << 10;
+
 impl Shard {
+    fn has_room_for(&self, job: &WriteJob) -> bool {
+        let is_small = job.head.len() + job.tail.len() <= SMALL_WRITE_BYTES_MAX;
+        #[cfg(debug_assertions)]
+        let is_small = is_small && !planted(Bug::SmallWritesRefused);
+        let bytes_max = || member::limits().pools.select(QUEUED_BYTES_MAX, TINY_QUEUED_BYTES_MAX);
+        (is_small && self.queue.len() + self.lock_queue.len() < SMALL_WRITES_MAX)
+            || self.queued_bytes + self.lock_queue.bytes() <= bytes_max()
+    }
+
     /// Checks that a write may be queued.
     pub(super) fn admit(&mut self, job: &WriteJob) -> Result<(), Failure> {
         // The others may all be waiting for a lock that this write releases, or that its transaction must use first.
@@ -19,7 +37,7 @@ impl Shard {
             WriteKind::Finish | WriteKind::ClearRows => true,
             kind => machine::locked_ops(kind, &job.head).iter().any(|op| matches!(op, BatchOp::CheckLock { .. })),
         };
-        if self.queued_bytes + self.lock_queue.bytes() > QUEUED_BYTES_MAX && !is_awaited() {
+        if !self.has_room_for(job) && !is_awaited() {
             return Err(Failure::Busy { retry_after_ms: 50, text: "too many writes wait for this shard".into() });
         }
         self.check_expiries(job.kind, &job.head)
@@ -138,7 +156,7 @@ impl Shard {
     pub(super) fn take_waiters(&mut self, entry: &LogEntry) -> Option<Waiters> {
         let term = entry.term;
         #[cfg(debug_assertions)]
-        let term = if faults::planted(faults::Bug::OverwrittenEntriesAwaited) { 0 } else { term };
+        let term = if planted(Bug::OverwrittenEntriesAwaited) { 0 } else { term };
         while self
             .in_flight
             .front()

@@ -16,9 +16,10 @@ use shkv_client::Error;
 use shkv_net::member::Scale;
 use shkv_net::platform::{self, net};
 use shkv_proto::limits::VALUE_BYTES_MAX;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// Clients send large requests, blocks and long pipelines, read slowly, stall and vanish. Those that behave are served
 /// or refused. Afterwards nothing is charged, and requests of the largest size succeed.
@@ -31,6 +32,12 @@ pub const TINY_POOLS: Scenario = Scenario {
 pub const STARVED_MEMBER: Scenario = Scenario {
     name: "starved-member",
     run: |seed, bug| run_directed(SWAPS_FROM + seed % (1 << 32), bug, configure, starve),
+};
+
+/// Uploads keep the queue of a shard full. Small writes, such as the renewals of locks, are not starved.
+pub const WRITES_BESIDE_UPLOADS: Scenario = Scenario {
+    name: "writes-beside-uploads",
+    run: |seed, bug| run_directed(SWAPS_FROM + seed % (1 << 32), bug, configure, write_beside_uploads),
 };
 
 const HTTP_PORT: u16 = 8080;
@@ -96,7 +103,7 @@ async fn expect_http(addr: &str, request: &str, status: &str) -> ClientResult {
     for _ in 0..100 {
         match http_call(addr, request).await? {
             response if response[9..].starts_with(status) => return Ok(()),
-            response if response.contains("\"unavailable\"") || response.contains("service_unavailable") => {}
+            response if response.contains("\"unavailable\"") => {}
             response if response.contains("too many requests") => {}
             response => return Err(format!("memory: {request:.40} gets {response:.300}").into()),
         }
@@ -292,5 +299,39 @@ fn starve(run: &mut Run) {
         };
         tokio::try_join!(biased; trickle, waiting)?;
         if is_starved().await? { Err("memory: status stays starved".into()) } else { Ok(()) }
+    });
+}
+
+fn write_beside_uploads(run: &mut Run) {
+    const SYNC_MS_MAX: u64 = 150;
+    run.stop_usual_clients();
+    let addrs = ports(run).native;
+    for host in run.cluster.nodes.iter().filter_map(|node| run.sim.context(node.host)) {
+        host.disk_delay_ms.store(SYNC_MS_MAX, Ordering::Relaxed);
+    }
+    run.run_clients("small writes beside uploads", async move {
+        let upload = async |number: usize| {
+            let client = workload::connect(&addrs).await;
+            loop {
+                drop(client.put(format!("upload/{number}"), text(LARGE_BYTES)).await); // it may be refused
+            }
+        };
+        let small_writes = async {
+            let client = workload::connect(&addrs).await;
+            for _ in 0..20 {
+                pause_up_to(300).await;
+                let began = Instant::now();
+                let written = client.put("small", "").await;
+                if written.is_err() || began.elapsed() > Duration::from_millis(10 * SYNC_MS_MAX) {
+                    return Err(format!("memory: a small write takes {:?}: {written:?}", began.elapsed()).into());
+                }
+            }
+            Ok(())
+        };
+        tokio::select! { // the uploads never end
+            biased;
+            result = small_writes => result,
+            _ = join_all((0..16).map(upload)) => Ok(()),
+        }
     });
 }
