@@ -42,10 +42,10 @@ struct State {
     line: Semaphore,
     /// Wakes the first waiter.
     changed: Notify,
-    /// When a waiter was last served, or the wait began.
+    /// When a waiter was last served, or the wait started.
     progress: Mutex<Option<Instant>>,
-    /// Whether the last waiter has given up, and no charge has changed since. The next one then continues its wait.
-    has_given_up: AtomicBool,
+    /// Whether the last waiter has left unserved, and no charge has changed since. The next one continues its wait.
+    is_unserved: AtomicBool,
 }
 
 /// A reference to a [`Budget`] that does not keep it.
@@ -73,7 +73,7 @@ impl Budget {
             line: Semaphore::new(1),
             changed: Notify::new(),
             progress: Mutex::new(None),
-            has_given_up: AtomicBool::new(false),
+            is_unserved: AtomicBool::new(false),
         }))
     }
 
@@ -204,8 +204,8 @@ impl Budget {
     fn wake(&self) {
         if self.has_waiters() {
             self.0.changed.notify_waiters();
-        } else if self.0.has_given_up.load(SeqCst) {
-            self.0.has_given_up.store(false, SeqCst);
+        } else if self.0.is_unserved.load(SeqCst) {
+            self.0.is_unserved.store(false, SeqCst);
         }
     }
 }
@@ -219,7 +219,7 @@ struct Waiter<'a> {
 impl<'a> Waiter<'a> {
     fn new(state: &'a State) -> Self {
         let mut progress = state.progress.lock();
-        if state.waiters.fetch_add(1, SeqCst) == 0 && !state.has_given_up.load(SeqCst) {
+        if state.waiters.fetch_add(1, SeqCst) == 0 && !state.is_unserved.load(SeqCst) {
             *progress = Some(Instant::now());
         }
         Self { state, is_served: false }
@@ -228,7 +228,7 @@ impl<'a> Waiter<'a> {
 
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
-        self.state.has_given_up.store(!self.is_served, SeqCst);
+        self.state.is_unserved.store(!self.is_served, SeqCst);
         self.state.waiters.fetch_sub(1, SeqCst);
     }
 }

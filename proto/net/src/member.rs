@@ -75,7 +75,7 @@ pub struct Member {
     pub(crate) requests: Budget,
     pub(crate) responses: Budget,
     pub(crate) admission: Admission,
-    /// That of its balancer.
+    /// The windows of its balancer.
     pub(crate) flow_control: Mutex<Weak<FlowControl>>,
     /// All its budgets.
     budgets: Mutex<Vec<WeakBudget>>,

@@ -126,7 +126,7 @@ impl FromRequest<Front> for RawBody {
         let mut charge = None;
         let expected_bytes = content_length.unwrap_or(BODY_BYTES_MAX);
         if expected_bytes > FREE_BYTES {
-            // A write that starts shortly before its client gives up would end with an unknown outcome.
+            // A write that starts shortly before its deadline would end with an unknown outcome.
             let timeout = options_of(request.headers()).map_or(DEADLINE_DEFAULT, |options| options.deadline - started);
             let Ok(granted) = timeout_at(started + timeout / 2, front.body_budget.acquire(expected_bytes)).await else {
                 Box::pin(body_budget::discard(request)).await;
@@ -160,7 +160,7 @@ impl FromRequest<Front> for RawBody {
                 let text = "the body has too many parts: send it in several requests";
                 return Err(error_format.error(StatusCode::PAYLOAD_TOO_LARGE, text));
             }
-            // This memory is always acquired after that of the bytes, so that requests cannot deadlock.
+            // The JSON is always charged after the bytes, so that requests cannot deadlock.
             let charges = BodyCharges { _parsed: front.json_budget.acquire(parsed).await, _bytes: charge };
             Ok(Self { bytes, has_long_number, receive_time: started.elapsed(), charges })
         };

@@ -51,7 +51,7 @@ impl ErrorFormat {
     }
 
     /// Returns an error response for a request without effect. The error code is the name of the status, such as
-    /// `bad_request`; for 503 it is that of the store's refusals.
+    /// `bad_request`; for 503 it is `unavailable`, as for the store's refusals.
     pub(crate) fn error(self, status: StatusCode, message: &str) -> Response {
         let name =
             if status == StatusCode::SERVICE_UNAVAILABLE { Some("unavailable") } else { status.canonical_reason() };

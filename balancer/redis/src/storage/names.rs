@@ -57,7 +57,7 @@ pub(crate) async fn resolve(store: &Store, database: usize, options: &RequestOpt
                 // Commands wait for a balancer's first map. After `LOADING`, clients would repeat their whole pipeline,
                 // whose later commands may have been executed.
                 if resolved.epoch() == Epoch::NONE {
-                    let _ = store.catch_up(options).await; // the lookup reports why there is no map
+                    let _ = store.catch_up(options).await; // the lookup reports why the map is missing
                 }
                 store.find_keyspace(DATABASES[database], options).await?;
                 is_latest = true;

@@ -161,7 +161,7 @@ async fn stall_counts_from_the_last_grant() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stall_includes_the_waiters_that_have_given_up() {
+async fn stall_includes_waiters_that_have_left_unserved() {
     let budget = Budget::new("test", 1);
     let wait_in_vain = async || {
         tokio::select! {

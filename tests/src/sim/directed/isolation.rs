@@ -21,8 +21,8 @@ pub const FLUSHES_BESIDE_TRANSACTIONS: Scenario =
 pub const LISTING_SCRIPTS: Scenario =
     Scenario { name: "listing-scripts", run: |seed, bug| run_flushes(seed, bug, number_by_listing) };
 
-/// Scripts at two balancers follow a chain that is so long that they wait for its rows and pages, and increment its
-/// counters. A balancer restarts meanwhile.
+/// Scripts at two balancers follow a long chain, wait for its rows and pages, and increment its counters, while a
+/// balancer restarts.
 pub const CHAINED_SCRIPTS: Scenario =
     Scenario { name: "chained-scripts", run: |seed, bug| run_flushes(seed, bug, follow_chains) };
 

@@ -21,14 +21,14 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep, timeout};
 
-/// Clients send large requests, blocks and long pipelines, read slowly, stall and vanish. Those that behave are served
-/// or refused. Afterwards nothing is charged, and requests of the largest size succeed.
+/// Clients send large requests, blocks and long pipelines, read slowly, stall and vanish. The others are served or
+/// refused. Afterwards nothing is charged, and requests of the largest size succeed.
 pub const TINY_POOLS: Scenario = Scenario {
     name: "tiny-pools",
     run: |seed, bug| run_directed(SWAPS_FROM + seed % (1 << 32), bug, configure, crowd),
 };
 
-/// An upload that hardly advances holds the memory for which others wait. Status says so, until it ends.
+/// An upload that hardly advances holds the memory for which others wait. Status reports it, until it ends.
 pub const STARVED_MEMBER: Scenario = Scenario {
     name: "starved-member",
     run: |seed, bug| run_directed(SWAPS_FROM + seed % (1 << 32), bug, configure, starve),
