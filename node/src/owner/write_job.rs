@@ -1,14 +1,17 @@
 //! A write that waits for a shard's log, and the caller that waits for its response.
 
-use crate::machine::{Done, WriteKind};
+use crate::machine::{Done, WriteKind, locked_ops};
 use crate::reply::Reply;
 use bytes::Bytes;
-use shkv_proto::message::{Failure, TxnId};
+use shkv_proto::message::{BatchOp, Failure, TxnId};
 use shkv_proto::{Epoch, codec};
 use tokio::sync::oneshot;
 
 /// The place of a request in a shard's queue for locks, once it may proceed. Dropping it leaves the queue.
 pub type Turn = std::sync::Arc<u64>;
+
+/// Maximum size of a [small](WriteJob::is_small) write.
+const SMALL_BYTES_MAX: usize = 8 << 10;
 
 /// A queued write.
 #[derive(Debug)]
@@ -32,6 +35,20 @@ impl WriteJob {
             waiter.waits_until = if waits { waiter.deadline - waiter.deadline.saturating_sub(now) / 4 } else { 0 };
         }
         Self { kind, head, tail, waiter }
+    }
+
+    /// Returns whether it must not wait behind large values for long, as the renewal of a lock.
+    pub(super) fn is_small(&self) -> bool {
+        self.head.len() + self.tail.len() <= SMALL_BYTES_MAX
+    }
+
+    /// Returns the key of a write of one row, unless it has a turn that fixes its place.
+    pub(super) fn only_key(&self) -> Option<&[u8]> {
+        let is_of_row = matches!(self.kind, WriteKind::Put | WriteKind::Delete | WriteKind::Change);
+        if !is_of_row || self.waiter.turn.is_some() {
+            return None;
+        }
+        locked_ops(self.kind, &self.head).first().map(BatchOp::key)
     }
 }
 

@@ -6,17 +6,20 @@
 
 use super::{InFlightEntry, Shard, Waiters};
 use crate::machine::WriteKind;
-use crate::owner::{Round, Waiter};
+use crate::owner::{Round, Waiter, WriteJob};
 #[cfg(debug_assertions)]
 use crate::testing::faults::{self, Bug, planted};
 use shkv_proto::feature::is_behind;
 use shkv_proto::message::Failure;
 use shkv_proto::{Epoch, codec};
+use std::collections::VecDeque;
 
 /// Maximum number of a shard's entries in flight. At this limit, writes are collected for the next entry.
 const ENTRIES_IN_FLIGHT: usize = 16;
 /// No entry follows once those in flight have this fraction of what the disk allows the memtables to grow.
 const DISK_BUDGET_DIVISOR: isize = 8;
+/// Size of a value from which small writes may pass it.
+const LARGE_BYTES_MIN: usize = 256 << 10;
 
 impl Shard {
     /// Returns whether the next entry may be proposed now.
@@ -50,6 +53,7 @@ impl Shard {
             && self.has_room_in_flight(round)
             && !self.waits_for_expiries(self.is_reset_next())
         {
+            let_small_writes_pass(&mut self.queue);
             let entry_builder = &mut round.entry_builder;
             entry_builder.begin(self.log_time(round.now));
             let mut waiters = Waiters::with_capacity(self.queue.len().min(1024));
@@ -128,6 +132,40 @@ impl Shard {
                 };
                 waiters.iter_mut().for_each(|waiter| waiter.failed(&failure));
             }
+        }
+    }
+}
+
+/// Moves a large write at the front behind the small writes of other rows that directly follow it. They would otherwise
+/// wait until it is applied. It is proposed directly after them, so it does not starve.
+fn let_small_writes_pass(queue: &mut VecDeque<WriteJob>) {
+    let large = queue.front().filter(|job| job.tail.len() >= LARGE_BYTES_MIN);
+    let Some(large_key) = large.and_then(WriteJob::only_key) else { return };
+    let may_pass = |job: &&WriteJob| job.is_small() && job.only_key().is_some_and(|key| key != large_key);
+    let passing = queue.iter().skip(1).take_while(may_pass).count();
+    queue.make_contiguous()[..=passing].rotate_left(1);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use shkv_proto::KeyspaceId;
+    use shkv_proto::message::{Condition, Write};
+
+    #[test]
+    fn only_small_writes_of_other_rows_pass_a_large_one() {
+        // A capital letter is a large write of its key, and `!` is a barrier.
+        let job = |letter: u8| {
+            let key = [letter.to_ascii_lowercase()];
+            let write = Write { keyspace: KeyspaceId(1), key: &key, condition: Condition::Always, id: None };
+            let kind = if letter == b'!' { WriteKind::Fence } else { WriteKind::Put };
+            let value = vec![letter; if letter.is_ascii_uppercase() { LARGE_BYTES_MIN } else { 1 }];
+            WriteJob::new(kind, codec::encode(&write).unwrap().into(), value.into(), Waiter::none(), 0)
+        };
+        for (before, after) in [("Abc", "bcA"), ("Abac", "bAac"), ("AbCd", "bACd"), ("A!b", "A!b"), ("aBc", "aBc")] {
+            let mut queue = before.bytes().map(job).collect();
+            let_small_writes_pass(&mut queue);
+            assert_eq!(String::from_iter(queue.iter().map(|job| char::from(job.tail[0]))), after);
         }
     }
 }

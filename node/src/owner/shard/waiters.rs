@@ -15,14 +15,13 @@ use tokio::sync::oneshot;
 /// Bytes of waiting writes from which a shard refuses further ones as busy; the same with tiny pools.
 const QUEUED_BYTES_MAX: usize = 16 << 20;
 const TINY_QUEUED_BYTES_MAX: usize = 256 << 10;
-/// Number of waiting writes up to which a small one is queued beyond that limit, and its size. One large value fills
-/// the queue, and the renewal of a lock would have to arrive just between two of them.
+/// Number of waiting writes up to which a small one is queued beyond that limit. One large value fills the queue, and
+/// the renewal of a lock would have to arrive just between two of them.
 const SMALL_WRITES_MAX: usize = 1_024;
-const SMALL_WRITE_BYTES_MAX: usize = 8 << 10;
 
 impl Shard {
     fn has_room_for(&self, job: &WriteJob) -> bool {
-        let is_small = job.head.len() + job.tail.len() <= SMALL_WRITE_BYTES_MAX;
+        let is_small = job.is_small();
         #[cfg(debug_assertions)]
         let is_small = is_small && !planted(Bug::SmallWritesRefused);
         let bytes_max = || member::limits().pools.select(QUEUED_BYTES_MAX, TINY_QUEUED_BYTES_MAX);
