@@ -1,6 +1,6 @@
 # Builds the image from source: docker build -t shkv .
 # If a Rust toolchain is installed, docker/build creates the same image and compiles only what has changed.
-FROM rust:1.95-slim AS build
+FROM rust:1.100-slim AS build
 WORKDIR /src
 COPY . .
 RUN target="$(rustc -vV | sed -n 's/^host: //p')" \

@@ -2,8 +2,6 @@
 //!
 //! The harnesses in `tests/src/hostile` are shared with the fuzz targets in `tests/fuzz`, whose corpus is replayed here.
 
-#![expect(clippy::unwrap_used, reason = "tests panic on failure")]
-
 use proptest::collection::vec;
 use proptest::prelude::*;
 use shkv_tests::hostile::http::{self, SYSTEMS, System};

@@ -35,7 +35,6 @@ const RUNTIME_END_MAX: Duration = Duration::from_secs(2);
 
 /// Runs the command that the arguments of this process name. It is public only for the binary.
 #[doc(hidden)]
-#[must_use]
 pub fn main() -> ExitCode {
     let cli = match Cli::from_command_line() {
         Ok(cli) => cli,

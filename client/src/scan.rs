@@ -199,7 +199,6 @@ impl Scan {
     /// # Ok(())
     /// # }
     /// ```
-    #[must_use]
     pub fn stream(self) -> BoxStream<'static, Result<Row, Error>> {
         let next = |mut rows: Box<Rows>| async move { Ok(rows.next().await?.map(|row| (row, rows))) };
         try_unfold(Box::new(self.rows()), next).fuse().boxed()

@@ -103,7 +103,6 @@ impl Watch {
 
     /// Like [`Watch::events`], as a `futures::Stream`. It ends after an [`Error::Refused`], and continues after other
     /// errors. To resume a watch later, use [`WatchEvents`], which has a token.
-    #[must_use]
     pub fn stream(self) -> BoxStream<'static, Result<WatchEvent, Error>> {
         let next = |events: Option<Box<WatchEvents>>| async move {
             let mut events = events?;

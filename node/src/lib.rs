@@ -48,6 +48,10 @@ mod txn;
 mod write_pause;
 mod yielding;
 
+// Only the benchmarks use it. As a dev-dependency it could not be optional, and each test run would compile it.
+#[cfg(feature = "bench")]
+use criterion as _;
+
 pub use disk::identity::DataDirInfo;
 pub use server::Node;
 #[doc(hidden)]

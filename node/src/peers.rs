@@ -180,7 +180,7 @@ impl Peers {
     }
 
     /// Returns the nodes to which the connection is lost.
-    pub fn disconnected(&self) -> SmallVec<[NodeId; 4]> {
+    pub fn disconnected(&self) -> SmallVec<NodeId, 4> {
         self.pool.nodes().iter().filter(|(_, links)| links.link(0).is_lost()).map(|(node, _)| *node).collect()
     }
 

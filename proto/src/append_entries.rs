@@ -53,8 +53,8 @@ impl Append {
         fixed[..4].copy_from_slice(&self.shard.0.to_le_bytes());
         fixed[4..8].copy_from_slice(&length.to_le_bytes());
         let numbers = [self.to.0, self.from.0, self.term, self.index, self.commit, self.stamp];
-        for (place, number) in fixed[8..].chunks_exact_mut(8).zip(numbers) {
-            place.copy_from_slice(&number.to_le_bytes());
+        for (place, number) in fixed[8..].as_chunks_mut().0.iter_mut().zip(numbers) {
+            *place = number.to_le_bytes();
         }
         out.reserve(FIXED_BYTES + data.map_or(0, <[u8]>::len));
         out.extend_from_slice(&fixed);

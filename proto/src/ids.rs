@@ -19,38 +19,46 @@ macro_rules! id {
 
 id!(
     /// Id of a cluster: random, created at bootstrap, and stored in every data directory.
-    ClusterId(u128), "{:032x}"
+    ClusterId(u128),
+    "{:032x}"
 );
 id!(
     /// Id of a node: random and never 0, created at its first start, and stored in its data directory. After its disk is wiped, a node has
     /// a new id.
-    NodeId(u64), "{:016x}"
+    NodeId(u64),
+    "{:016x}"
 );
 id!(
     /// Id of a shard, a replicated part of a keyspace. Shard 0 is the system shard.
-    ShardId(u32), "{}"
+    ShardId(u32),
+    "{}"
 );
 id!(
     /// Id of a keyspace, a named ordered map of bytes to bytes. Keyspace 0 is the system keyspace.
-    KeyspaceId(u32), "{}"
+    KeyspaceId(u32),
+    "{}"
 );
 id!(
     /// Id of a replica of a shard. It is never reused: a replica that is recreated on the same node has lost its Raft votes, so Raft must
     /// not treat it as the old one.
-    ReplicaId(u64), "{}"
+    ReplicaId(u64),
+    "{}"
 );
 id!(
     /// Version of a shard map: the revision of the system shard at which it was written. It only increases.
     #[derive(Default)]
-    Epoch(u64), "{}"
+    Epoch(u64),
+    "{}"
 );
 id!(
     /// Id of a snapshot of keyspaces: random, and chosen by its coordinator.
-    SnapshotId(u64), "{:016x}"
+    SnapshotId(u64),
+    "{:016x}"
 );
 id!(
     /// Id of a period in which a shard's time stands still under one leader: the index of its first log entry.
-    HoldId(u64), "{}"
+    HoldId(u64),
+    "{}"
 );
 
 impl SnapshotId {

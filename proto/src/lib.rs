@@ -26,6 +26,10 @@ mod routing;
 pub mod tail;
 pub mod token;
 
+// Only the benchmarks use it. As a dev-dependency it could not be optional, and each test run would compile it.
+#[cfg(feature = "bench")]
+use criterion as _;
+
 pub use feature::Feature;
 pub use frame::{Frame, Header, Kind};
 pub use ids::{ClusterId, Epoch, KeyspaceId, NodeId, ReplicaId, ShardId, SnapshotId};

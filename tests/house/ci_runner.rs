@@ -1,7 +1,5 @@
 //! Tests of `.ci/run`, with steps that only record that they have run.
 
-#![expect(clippy::unwrap_used, reason = "a test panics on errors")]
-
 use super::repository_root;
 use std::collections::BTreeSet;
 use std::fs;

@@ -18,8 +18,8 @@ use bollard::models::{
     NetworkingConfig, PortBinding, RestartPolicy, RestartPolicyNameEnum, Volume, VolumeCreateRequest,
 };
 use bollard::query_parameters::{
-    CreateContainerOptionsBuilder, InspectNetworkOptions, ListContainersOptionsBuilder, ListVolumesOptionsBuilder,
-    RemoveContainerOptionsBuilder, RemoveVolumeOptionsBuilder, StopContainerOptionsBuilder,
+    CreateContainerOptionsBuilder, InspectImageOptions, InspectNetworkOptions, ListContainersOptionsBuilder,
+    ListVolumesOptionsBuilder, RemoveContainerOptionsBuilder, RemoveVolumeOptionsBuilder, StopContainerOptionsBuilder,
 };
 use shkv_net::access::Secrets;
 use shkv_proto::ClusterId;
@@ -129,7 +129,7 @@ impl DockerProvisioner {
 
     async fn check(&self) -> Result<(), ProvisionError> {
         let DockerConfig { image, network, .. } = &self.config;
-        match self.docker.inspect_image(image).await {
+        match self.docker.inspect_image(image, None::<InspectImageOptions>).await {
             Ok(_) => {}
             Err(error) if is_missing(&error) => {
                 return Err(ProvisionError(format!(
@@ -200,7 +200,7 @@ impl DockerProvisioner {
                 return Ok(());
             }
             match self.docker.start_container(&name, None).await {
-                Ok(()) => return Ok(()),
+                Ok(_) => return Ok(()),
                 // The port and the network of a container cannot be changed, so the node gets a new container with the same volume.
                 Err(error) if is_port_taken(&error) => ports_in_use.extend(port_of(existing)),
                 Err(error) => {
@@ -222,7 +222,7 @@ impl DockerProvisioner {
             created.map_err(|error| engine_error(&format!("making container {name}"), &error))?;
             is_ours = true;
             match (self.docker.start_container(&name, None).await, port) {
-                (Ok(()), _) => return Ok(()),
+                (Ok(_), _) => return Ok(()),
                 (Err(error), Some(port)) if is_port_taken(&error) => ports_in_use.insert(port),
                 (Err(error), _) => {
                     self.remove_container(&name).await?;
@@ -337,8 +337,8 @@ impl DockerProvisioner {
         if found.running {
             let options = StopContainerOptionsBuilder::default().t(STOP_TIME_MAX_S).build();
             match self.docker.stop_container(&name, Some(options)).await {
-                Ok(()) => {}
-                Err(error) if is_missing(&error) || is_unchanged(&error) => {}
+                Ok(_) => {}
+                Err(error) if is_missing(&error) => {}
                 Err(error) => return Err(engine_error(&format!("stopping container {name}"), &error)),
             }
         }
@@ -410,10 +410,6 @@ fn is_running(container: &ContainerSummary) -> bool {
 
 fn is_missing(error: &Error) -> bool {
     matches!(error, Error::DockerResponseServerError { status_code: 404, .. })
-}
-
-fn is_unchanged(error: &Error) -> bool {
-    matches!(error, Error::DockerResponseServerError { status_code: 304, .. })
 }
 
 /// Returns whether a container was not started because its host port is in use by another container or program.

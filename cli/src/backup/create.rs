@@ -115,7 +115,7 @@ impl Run {
             return pruned.and(target.finish_maintenance()).map_err(CliError::from).and(printed);
         }
         // A full disk or a closed pipe must not end the backup.
-        outcome::report(printed, self.output);
+        let _exit_code = outcome::report(printed, self.output);
         if let Err(error) = pruned {
             outcome::warn(self.output, &format!("old rows are not deleted: {}", error.text));
         }

@@ -46,7 +46,7 @@ pub fn parse(text: &str, tls: TlsFiles, default_password: Option<String>) -> Res
     let url = Url::parse(text).map_err(|error| format!("invalid address: {error}"))?;
     let is_socket = matches!(address.server, RedisEndpoint::Unix(_));
     let mut unknown_part = url.fragment().map(|_| "the part after #".to_owned());
-    let mut database = Some(address.database).filter(|_| !is_socket && !url.path().trim_matches('/').is_empty());
+    let mut database = (!is_socket && !url.path().trim_matches('/').is_empty()).then_some(address.database);
     let mut master = None;
     let mut uses_tls = resp::uses_tls(text);
     for (name, value) in url.query_pairs() {

@@ -12,10 +12,9 @@ use shkv_proto::message::ClientSetting;
 use shkv_server::BalancerConfig;
 use shkv_server::problems::FOUNDS_WITH;
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 
 /// Keeps the node's report current. Cancel-safe.
-pub async fn report(node: &Node, config: &BalancerConfig, security: &args::Security) -> Infallible {
+pub async fn report(node: &Node, config: &BalancerConfig, security: &args::Security) -> ! {
     loop {
         node.report_client_settings(current(config, security));
         tokio::time::sleep(CHECK_EVERY).await;

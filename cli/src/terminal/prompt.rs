@@ -112,7 +112,7 @@ pub async fn run(global: &Global, run: RunCommand) -> Result<Outcome, CliError> 
                         if !is_interactive {
                             return Err(interrupted.at_line(number));
                         }
-                        outcome::report(Err(interrupted), global.output);
+                        let _exit_code = outcome::report(Err(interrupted), global.output);
                         continue 'lines; // and skips the rest of pasted lines
                     }
                 },
@@ -122,7 +122,7 @@ pub async fn run(global: &Global, run: RunCommand) -> Result<Outcome, CliError> 
                 Ok(Outcome::Interrupted) if !is_interactive => return result,
                 Ok(outcome) => outcome,
                 Err(error) if is_interactive || matches!(error, CliError::ClosedPipe | CliError::NotPrinted(_)) => {
-                    outcome::report(Err(error), global.output);
+                    let _exit_code = outcome::report(Err(error), global.output);
                     Outcome::Done
                 }
                 Err(error) => return Err(error.at_line(number)), // a script stops at its first error

@@ -443,7 +443,7 @@ mod tests {
             let (after, order) = (request.after.unwrap_or(0), std::sync::atomic::Ordering::Relaxed);
             match shard {
                 // The last change of shard 1 has version 5, and shard 2 opens at that revision.
-                ShardId(1) if self.is_gone || self.failing.fetch_update(order, order, count).is_ok() => {
+                ShardId(1) if self.is_gone || self.failing.try_update(order, order, count).is_ok() => {
                     Err(Failure::Busy { retry_after_ms: 1, text: "it does not respond now".into() })
                 }
                 ShardId(1) => page(if after < 5 { vec![change(5)] } else { vec![] }, 5, 0, true),

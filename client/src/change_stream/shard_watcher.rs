@@ -11,7 +11,6 @@ use super::{Change, ChangesPage, Source, Span};
 use crate::collections::hidden;
 use shkv_proto::ids::{KeyspaceId, ShardId};
 use shkv_proto::message::{Changes, Consistency, Failure, RefusalCode, Scan};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -81,7 +80,7 @@ impl<S: Source> ShardWatcher<S> {
         }
     }
 
-    async fn watch(&self, start: Start) -> Result<Infallible, Ended> {
+    async fn watch(&self, start: Start) -> Result<!, Ended> {
         let mut at = match start {
             Start::Initial => self.initial().await?,
             Start::Now => {

@@ -90,7 +90,8 @@ fn cells_of(kind: CollectionType, item: &Item, now_ms: u64) -> Result<Option<Vec
         (CollectionType::Hash, Some(..EXPIRING_FIELD)) => Some(vec![name_after(NAME_HASH_BYTES)?, value]),
         (CollectionType::Hash, Some(EXPIRING_FIELD)) => {
             let expires = value.try_get_u64().map_err(|_| Damaged)?;
-            Some(vec![name_after(1 + NAME_HASH_BYTES)?, value]).filter(|_| expires > now_ms)
+            let name = name_after(1 + NAME_HASH_BYTES)?;
+            (expires > now_ms).then(|| vec![name, value])
         }
         (CollectionType::Stream, Some(STREAM_ENTRY)) => {
             let id = name_after(1)?.try_get_u128().map_err(|_| Damaged)?;

@@ -436,7 +436,7 @@ impl Fake {
 
 /// Decrements a counter, unless it is 0. Returns whether it did.
 fn take_one(counter: &AtomicU32) -> bool {
-    counter.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok()
+    counter.try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok()
 }
 
 fn encoded<T: Serialize>(head: &T) -> Vec<u8> {

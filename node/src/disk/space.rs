@@ -175,7 +175,7 @@ impl DiskSpace {
         let bytes = if frees { bytes.min(self.own_reserve_bytes() / 4) } else { bytes };
         let add =
             |reserved: u64| reserved.checked_add(bytes).filter(|sum| available >= if frees { bytes } else { *sum });
-        self.reserved.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
+        self.reserved.try_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
         Some(Reservation { space: self.clone(), bytes })
     }
 

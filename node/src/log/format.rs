@@ -210,8 +210,8 @@ impl Record<'_> {
         fixed[..4].copy_from_slice(&(self.payload_bytes() as u32).to_le_bytes());
         fixed[20..24].copy_from_slice(&shard.0.to_le_bytes());
         fixed[24] = record_kind;
-        for (number, slot) in numbers.iter().zip(fixed[RECORD_HEADER_BYTES..].chunks_exact_mut(8)) {
-            slot.copy_from_slice(&number.to_le_bytes());
+        for (number, slot) in numbers.iter().zip(fixed[RECORD_HEADER_BYTES..].as_chunks_mut().0) {
+            *slot = number.to_le_bytes();
         }
         let numbers_bytes = if matches!(self, Self::HardState { .. }) { 24 } else { 16 };
         let length = record_bytes(self.payload_bytes());

@@ -119,7 +119,7 @@ pub struct LogEntry {
 }
 
 /// Entries of a shard. Most writes have one.
-pub type Entries = SmallVec<[LogEntry; 1]>;
+pub type Entries = SmallVec<LogEntry, 1>;
 
 /// A shard's write to the log. Its parts take effect in this order: reset, hard state, entries.
 #[derive(Clone, Debug, Default)]

@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 pub struct EntryTerms {
     base: EntryId,
     last: u64,
-    firsts: SmallVec<[EntryId; 1]>,
+    firsts: SmallVec<EntryId, 1>,
 }
 
 impl EntryTerms {

@@ -75,7 +75,7 @@ impl Removals {
     }
 
     fn push(&mut self, key: &[u8], version: u64) {
-        self.rows.push((Key::from_slice(key), version));
+        self.rows.push((Key::from(key), version));
         self.key_bytes += key.len();
     }
 }

@@ -33,7 +33,7 @@ impl Footprint {
         for op in ops {
             match op.range() {
                 Some(range) => footprint.add_range(range, !op.is_barrier()),
-                None => footprint.keys.push(Claim { on: Key::from_slice(op.key()), is_shared: op.is_shared_read() }),
+                None => footprint.keys.push(Claim { on: Key::from(op.key()), is_shared: op.is_shared_read() }),
             }
         }
         footprint.keys.sort_unstable_by(|a, b| a.on.cmp(&b.on));
@@ -49,7 +49,7 @@ impl Footprint {
     }
 
     fn add_range(&mut self, range: KeySpan<'_>, is_shared: bool) {
-        self.ranges.push(Claim { on: (Key::from_slice(range.start), range.end.map(Key::from_slice)), is_shared });
+        self.ranges.push(Claim { on: (Key::from(range.start), range.end.map(Key::from)), is_shared });
     }
 
     /// Returns its ranges.

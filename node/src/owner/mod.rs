@@ -598,9 +598,9 @@ impl Owner {
         let shards = self.dirty.iter().filter_map(|number| self.shards.get(*number));
         let writes = |shard: &&Shard| shard.replica.next_committed().next().is_some();
         let shards = shards.filter(writes).map(|shard| (shard.replica_view.view.read(), &shard.replica));
-        let mut found: SmallVec<[(ViewGuard<'_>, &Replica); PREFETCHED]> = SmallVec::new();
+        let mut found: SmallVec<(ViewGuard<'_>, &Replica), PREFETCHED> = SmallVec::new();
         found.extend(shards); // built in place, because moving it takes longer than a write
-        let mut keys: SmallVec<[(&Memtable, &[u8]); PREFETCHED]> = SmallVec::new();
+        let mut keys: SmallVec<(&Memtable, &[u8]), PREFETCHED> = SmallVec::new();
         for (view, replica) in &found {
             for entry in replica.next_committed().take(PREFETCHED) {
                 machine::keys::keys_of(&entry.data, |key| keys.push((&view.active, key)));

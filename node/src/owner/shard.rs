@@ -56,7 +56,7 @@ struct Offer {
 }
 
 /// The waiters for the writes of an entry. With many shards, most entries have one.
-pub(super) type Waiters = SmallVec<[Waiter; 1]>;
+pub(super) type Waiters = SmallVec<Waiter, 1>;
 
 /// An entry in flight, with the waiters for its writes in the order of the writes.
 #[derive(Debug)]

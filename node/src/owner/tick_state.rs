@@ -19,7 +19,7 @@ pub(super) struct TickState {
     pub(super) last: u64,
     pub(super) election_timeout: ElectionTimeout,
     /// The nodes that were disconnected at the last tick.
-    pub(super) disconnected: SmallVec<[NodeId; 4]>,
+    pub(super) disconnected: SmallVec<NodeId, 4>,
     /// Whether any replica has lost its leader and may campaign early.
     pub(super) is_electing: bool,
     /// The last durable log write at the last tick.

@@ -234,7 +234,7 @@ impl FreshReplica {
 
     /// Reads and caches a page. Blocks on the disk.
     fn read_miss(&self, scan: &Scan) -> Result<Page, StoreError> {
-        let keys = Key::from_slice(&scan.start)..Key::from_slice(end_of(scan));
+        let keys = Key::from(&scan.start[..])..Key::from(end_of(scan));
         let read = self.replica_view.view.read().counts.lock().begin_read(keys);
         let mut page = scan::read_page_blocking(&self.replica_view, scan, PAGE_LIMITS)?;
         self.replica_view.view.read().counts.lock().finish_read(read, &page, &self.budget);

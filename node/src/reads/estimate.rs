@@ -104,7 +104,7 @@ impl TableSample {
         let sorted = table.sorted();
         let count = keys_max.min(table.len());
         let positions = (0..count).map(|at| (2 * at + 1) * table.len() / (2 * count));
-        let keys = positions.flat_map(|at| sorted.part(at..at + 1)).map(|row| Key::from_slice(row.key)).collect();
+        let keys = positions.flat_map(|at| sorted.part(at..at + 1)).map(|row| Key::from(row.key)).collect();
         let live = RowCount { rows: table.live() as u64, expiring: table.expiring_len() as u64 };
         Self { live, entries: table.len() as u64, keys }
     }

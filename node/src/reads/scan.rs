@@ -199,13 +199,13 @@ fn merged(shared: &Shared, shard: ShardId, scan: &Scan) -> Result<(Page, Vec<u64
     if matches!(scan.consistency, Consistency::Causal { .. } | Consistency::Snapshot { .. }) {
         return malformed("a causal scan, or one at a snapshot, can read only one shard".into());
     }
-    let mut shards: SmallVec<[ShardId; 8]> = std::iter::once(shard).chain(scan.other_shards.iter().copied()).collect();
+    let mut shards: SmallVec<ShardId, 8> = std::iter::once(shard).chain(scan.other_shards.iter().copied()).collect();
     shards.sort_unstable(); // lock order: the views of several shards are always locked in this order
     if let Some(duplicate) = shards.windows(2).find(|pair| pair[0] == pair[1]) {
         return malformed(format!("shard {} is named twice", duplicate[0]));
     }
     let replica_views = shards.iter().map(|shard| replica_for_scan(shared, *shard, scan));
-    let replica_views = replica_views.collect::<Result<SmallVec<[Arc<ReplicaView>; 8]>, Failure>>()?;
+    let replica_views = replica_views.collect::<Result<SmallVec<Arc<ReplicaView>, 8>, Failure>>()?;
     let PageLimits { rows, bytes } = limits_of(scan);
     let limits = PageLimits { rows: rows.min(INLINE_MAX.rows), bytes: bytes.min(INLINE_MAX.bytes) };
     if !replica_views.iter().all(|replica_view| replica_view.is_sorted()) {
@@ -213,10 +213,10 @@ fn merged(shared: &Shared, shard: ShardId, scan: &Scan) -> Result<(Page, Vec<u64
     }
     #[cfg(debug_assertions)]
     let began = faults::now_ms();
-    let terms: SmallVec<[_; 8]> = replica_views.iter().map(|replica_view| replica_view.term()).collect();
+    let terms: SmallVec<_, 8> = replica_views.iter().map(|replica_view| replica_view.term()).collect();
     let page = {
-        let views: SmallVec<[_; 8]> = replica_views.iter().map(|replica_view| replica_view.view.read()).collect();
-        let views: SmallVec<[&View; 8]> = views.iter().map(|view| &**view).collect();
+        let views: SmallVec<_, 8> = replica_views.iter().map(|replica_view| replica_view.view.read()).collect();
+        let views: SmallVec<&View, 8> = views.iter().map(|view| &**view).collect();
         read_in_memory(&views, scan, limits)
             .map_err(|error| read_failed(&error))?
             .ok_or_else(|| not_merged("rows are not in memory"))?

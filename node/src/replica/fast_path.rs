@@ -84,7 +84,7 @@ impl Replica {
         let index = self.push(term, data);
         let commit = self.committed();
         let (shard, from) = (self.shard, self.id);
-        let mut others: SmallVec<[u64; 4]> = SmallVec::new();
+        let mut others: SmallVec<u64, 4> = SmallVec::new();
         for (id, progress) in self.raft.raft.mut_prs().iter_mut().filter(|(id, _)| **id != from.0) {
             if is_caught_up(progress, index) && index <= progress.matched + INFLIGHT_MESSAGES as u64 {
                 progress.optimistic_update(index);

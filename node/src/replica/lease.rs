@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 pub struct Lease {
     term: u64,
     /// Stored inline, because there are usually few: checking them then touches no other memory.
-    stamps: SmallVec<[(ReplicaId, u64); 4]>,
+    stamps: SmallVec<(ReplicaId, u64), 4>,
 }
 
 impl Lease {
@@ -70,7 +70,7 @@ impl Lease {
             }
             _ => 0,
         };
-        let mut stamps: SmallVec<[u64; 8]> = voters.iter().map(last_response).collect();
+        let mut stamps: SmallVec<u64, 8> = voters.iter().map(last_response).collect();
         stamps.sort_unstable_by(|a, b| b.cmp(a));
         stamps.get(voters.len() / 2).copied().unwrap_or(0)
     }

@@ -101,11 +101,11 @@ pub struct CachedCounts {
 impl CachedCounts {
     /// Covers the keys up to `end` by a miss. `hits` is the number of spans since the last one.
     fn miss_until(&mut self, end: &[u8], hits: usize) {
-        let start = std::mem::replace(&mut self.end, Key::from_slice(end));
+        let start = std::mem::replace(&mut self.end, Key::from(end));
         let before = std::mem::take(&mut self.after);
         match self.misses.last_mut() {
-            Some(last) if hits <= BRIDGED_SPANS_MAX => last.keys.end = Key::from_slice(end),
-            _ => self.misses.push(CountMiss { before, keys: start..Key::from_slice(end) }),
+            Some(last) if hits <= BRIDGED_SPANS_MAX => last.keys.end = Key::from(end),
+            _ => self.misses.push(CountMiss { before, keys: start..Key::from(end) }),
         }
     }
 }
@@ -163,7 +163,7 @@ impl CountCache {
         self.reads.retain_mut(|writes| {
             let Some(range) = writes.read.upgrade() else { return false };
             if (&range.start[..]..&range.end[..]).contains(&key) {
-                writes.keys.push(Key::from_slice(key));
+                writes.keys.push(Key::from(key));
                 writes.bytes += size_of::<Key>() + key.len();
             }
             writes.bytes <= WRITTEN_BYTES_MAX
@@ -187,7 +187,7 @@ impl CountCache {
         budget: &SpanBudget,
     ) -> CachedCounts {
         self.writes_left = budget.shard_rows;
-        let mut found = CachedCounts { end: Key::from_slice(range.start), ..CachedCounts::default() };
+        let mut found = CachedCounts { end: Key::from(range.start), ..CachedCounts::default() };
         let mut hits = 0;
         let mut previous_rows = 0;
         let mut small_spans = Vec::new();
@@ -217,7 +217,7 @@ impl CountCache {
             hits += 1;
             found.after += span.count;
             found.end.clear();
-            found.end.extend_from_slice(&span.end);
+            found.end.extend(&span.end);
         }
         small_spans.iter().for_each(|start| self.merge_into_previous(start));
         found
@@ -291,7 +291,7 @@ impl CountCache {
             return;
         }
         let first_expiry = rows.iter().map(|row| row.expires).min().unwrap_or(NEVER);
-        self.insert(keys.start, Span { end: Key::from_slice(keys.end), count: RowCount::of(rows), first_expiry });
+        self.insert(keys.start, Span { end: Key::from(keys.end), count: RowCount::of(rows), first_expiry });
     }
 
     fn insert(&mut self, start: &[u8], span: Span) {
@@ -303,7 +303,7 @@ impl CountCache {
         let bytes = span_bytes(start, &span.end);
         self.memory.0.fetch_add(bytes, Ordering::Relaxed);
         self.bytes += bytes;
-        self.spans.insert(Key::from_slice(start), span);
+        self.spans.insert(Key::from(start), span);
     }
 
     fn remove(&mut self, start: &[u8]) -> Span {

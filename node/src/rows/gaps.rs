@@ -19,7 +19,7 @@ pub struct Gap {
 /// Returns the key that directly follows `key` in byte order.
 #[must_use]
 pub fn next_key(key: &[u8]) -> Key {
-    let mut next = Key::from_slice(key);
+    let mut next = Key::from(key);
     next.push(0);
     next
 }
@@ -28,13 +28,13 @@ impl Gap {
     /// Returns the range between the keys of two deleted rows, including both. The keys may be in either order.
     #[must_use]
     pub fn between(first: &[u8], last: &[u8]) -> Self {
-        Self { from: Key::from_slice(first.min(last)), to: next_key(first.max(last)) }
+        Self { from: Key::from(first.min(last)), to: next_key(first.max(last)) }
     }
 
     /// Returns the range of the [hidden rows](shkv_proto::idempotency), which scans skip as if it had no rows.
     #[must_use]
     pub fn hidden() -> Self {
-        Self { from: Key::from_slice(HIDDEN_START), to: Key::from_slice(HIDDEN_END) }
+        Self { from: Key::from(HIDDEN_START), to: Key::from(HIDDEN_END) }
     }
 
     /// Returns whether a key is in the range.
@@ -46,7 +46,7 @@ impl Gap {
     /// Extends the range to include the key of a deleted row. There must be no live row between the range and the key.
     pub fn extend_to(&mut self, key: &[u8]) {
         if *key < self.from[..] {
-            self.from = Key::from_slice(key);
+            self.from = Key::from(key);
         } else if *key >= self.to[..] {
             self.to = next_key(key);
         }
@@ -113,7 +113,7 @@ impl Gaps {
         let gaps = self.0.get_mut();
         let Some(at) = gaps.iter().position(|gap| gap.contains(key)) else { return };
         let Gap { from, to } = gaps.remove(at);
-        let parts = [Gap { from, to: Key::from_slice(key) }, Gap { from: next_key(key), to }];
+        let parts = [Gap { from, to: Key::from(key) }, Gap { from: next_key(key), to }];
         gaps.extend(parts.into_iter().filter(|part| part.from < part.to));
         let surplus = gaps.len().saturating_sub(GAPS_MAX);
         gaps.drain(..surplus);

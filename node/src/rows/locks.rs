@@ -241,18 +241,18 @@ impl Locks {
                     continue;
                 }
                 let owned = |(start, end): (&[u8], Option<&[u8]>)| LockedRange {
-                    start: Key::from_slice(start),
-                    end: end.map(Key::from_slice),
+                    start: Key::from(start),
+                    end: end.map(Key::from),
                 };
                 self.ranges.entry(txn).or_default().extend(range.parts().map(owned));
             } else if op.is_shared_read() {
-                let holders = self.shared_keys.entry(Key::from_slice(op.key())).or_default();
+                let holders = self.shared_keys.entry(Key::from(op.key())).or_default();
                 if let Err(at) = holders.binary_search(&txn) {
                     holders.insert(at, txn);
                 }
             } else {
                 let is_delete = matches!(op, BatchOp::Delete { condition, .. } if *condition != Condition::Absent);
-                let (_, stores) = self.keys.entry(Key::from_slice(op.key())).or_insert((txn, false));
+                let (_, stores) = self.keys.entry(Key::from(op.key())).or_insert((txn, false));
                 *stores |= op.is_write() && !is_delete;
             }
         }

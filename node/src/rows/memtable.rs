@@ -39,7 +39,7 @@ const PREFETCHED: usize = 64;
 const PREFETCHED_IN_ORDER: usize = 32;
 
 /// An owned key. Keys of up to 32 bytes need no allocation.
-pub type Key = SmallVec<[u8; 32]>;
+pub type Key = SmallVec<u8, 32>;
 
 /// A range of borrowed keys.
 pub type KeyRange<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
@@ -173,13 +173,13 @@ impl Memtable {
     /// Like [`Memtable::prefetch`], for keys of several tables.
     pub fn prefetch_each<'a, 'b>(keys: impl Iterator<Item = (&'a Self, &'b [u8])>) -> usize {
         // Both vectors are filled in place: moving a vector of this size costs as much as accessing a row.
-        let mut hashes: SmallVec<[(&Self, u32); PREFETCHED]> = SmallVec::new();
+        let mut hashes: SmallVec<(&Self, u32), PREFETCHED> = SmallVec::new();
         hashes.extend(keys.map(|(table, key)| (table, hash_of(key))));
         let find_row = |&(table, hash): &(&'a Self, u32)| {
             let entry = table.index.find(index_hash(hash), |entry| entry.hash == hash)?;
             Some((table, entry.at))
         };
-        let mut rows: SmallVec<[(&Self, RowOffset); PREFETCHED]> = SmallVec::new();
+        let mut rows: SmallVec<(&Self, RowOffset), PREFETCHED> = SmallVec::new();
         rows.extend(hashes.iter().filter_map(find_row));
         rows.iter().for_each(|(table, at)| table.rows.prefetch(&[*at]));
         rows.len()

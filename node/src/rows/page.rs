@@ -42,7 +42,7 @@ pub struct Page {
     /// The earliest expiry time of the rows that were read from a shard.
     pub first_expiry: Option<u64>,
     /// The revision at which each shard was read.
-    pub revisions: SmallVec<[u64; SHARDS_INLINE]>,
+    pub revisions: SmallVec<u64, SHARDS_INLINE>,
 }
 
 /// A row of a page without its bytes.
@@ -137,7 +137,7 @@ pub fn read_with(views: &[&View], scan: &Scan, limits: PageLimits, access: &Acce
     let revisions = views.iter().map(|view| view.revision).collect();
     let Some(range) = range_of(scan) else { return Ok(Page { revisions, ..Page::default() }) };
     let empty = Memtable::default();
-    let tables: SmallVec<[_; SHARDS_INLINE]> =
+    let tables: SmallVec<_, SHARDS_INLINE> =
         views.iter().map(|view| (view.active.sorted(), view.sealed.as_deref().unwrap_or(&empty).sorted())).collect();
     let prefetch_count = rows_per_shard(limits.rows, views.len());
     let mut shards = Vec::with_capacity(views.len());
@@ -246,7 +246,7 @@ impl PageReader {
     /// # Errors
     /// [`StoreError`].
     pub fn read(&self, scan: &Scan, limits: PageLimits) -> Result<Page, StoreError> {
-        let mut page = Page { revisions: SmallVec::from_slice(&[self.revision]), ..Page::default() };
+        let mut page = Page { revisions: [self.revision].into(), ..Page::default() };
         page.note_expiry(self.expiries.iter().copied().min().unwrap_or(NEVER));
         let Some(range) = range_of(scan) else { return Ok(page) };
         let memory = Memory::Copied(&self.memory, self.memory.offsets(RowOffset::default()), self.expiries.iter());
@@ -572,7 +572,7 @@ fn read(
         (Some(a), Some(b)) => in_direction(a, b, scan.reverse).is_lt(),
         (a, _) => a.is_none(),
     };
-    let mut order: SmallVec<[usize; SHARDS_INLINE]> = (0..shards.len()).filter(|at| !shards[*at].is_done()).collect();
+    let mut order: SmallVec<usize, SHARDS_INLINE> = (0..shards.len()).filter(|at| !shards[*at].is_done()).collect();
     order.sort_by(|a, b| if is_before(&shards[*b], &shards[*a]) { Ordering::Less } else { Ordering::Greater });
     let mut last_deleted: Option<Cow<'_, [u8]>> = None; // the last deleted key after the last row of the page
     let mut deleted = 0;

@@ -17,7 +17,6 @@ use bytes::Bytes;
 use shkv_proto::keys;
 use shkv_proto::message::Scan;
 use shkv_proto::reserved::{HIDDEN_END, HIDDEN_START, is_hidden};
-use smallvec::smallvec;
 
 /// A page ends once it has skipped this many keys without a row at the mark, which bounds its time.
 const SKIPPED_MAX: usize = if cfg!(test) { 4 } else { 4_096 };
@@ -137,7 +136,7 @@ impl PageAt {
     /// # Errors
     /// [`StoreError`].
     pub fn read(&self, scan: &Scan, limits: PageLimits) -> Result<Page, StoreError> {
-        let mut page = Page { revisions: smallvec![self.mark.revision], ..Page::default() };
+        let mut page = Page { revisions: [self.mark.revision].into(), ..Page::default() };
         page.next = self.visit(scan, false, |key, row| {
             page.add(key, row.version, if scan.keys_only { &[] } else { row.value });
             page.rows.len() < limits.rows && page.keys.len() + page.values.len() < limits.bytes

@@ -236,7 +236,7 @@ impl Connection {
         let gets = frames.iter().filter(|frame| frame.header.kind == Kind::Get);
         let key = |frame| codec::decode_borrowed::<Get<'_>>(frame).ok().map(|get| get.key);
         // Filled in place: moving an array of this size costs more than the prefetch saves.
-        let mut keys: SmallVec<[(ShardId, &[u8]); PREFETCHED]> = SmallVec::new();
+        let mut keys: SmallVec<(ShardId, &[u8]), PREFETCHED> = SmallVec::new();
         keys.extend(gets.filter_map(|frame: &Frame| Some((frame.header.shard, key(&frame.head)?))));
         if keys.len() < PREFETCHED_MIN {
             return;

@@ -84,9 +84,7 @@ async fn rows_survive_a_crash_of_all_nodes() {
     }
     let flushed = group.until(0, |status| status.replicas[0].flushed > 0).await;
     assert!(flushed.replicas[0].log_first > 1, "the log is not compacted: {flushed:?}");
-    for at in 0..3 {
-        drop(group.nodes[at].take());
-    }
+    group.nodes.iter_mut().for_each(|node| drop(node.take()));
     for at in 0..3 {
         group.start(at).await;
     }

@@ -175,7 +175,7 @@ impl Budget {
 
     fn take(&self, amount: usize, limit: usize) -> bool {
         let add = |used: usize| used.checked_add(amount).filter(|sum| *sum <= limit);
-        self.0.used.fetch_update(SeqCst, SeqCst, add).is_ok()
+        self.0.used.try_update(SeqCst, SeqCst, add).is_ok()
     }
 
     /// Waits until all earlier waiters are served, and then until `grant` succeeds.

@@ -82,9 +82,9 @@ pub fn token(bytes: &[u8]) {
     assert!(keyring.verify(&text).is_err() || text == **valid, "{text:?} is accepted as a token");
     // Damages the valid token.
     let mut changed = valid.clone().into_bytes();
-    for change in bytes.chunks_exact(2) {
-        let at = usize::from(change[0]) % changed.len();
-        changed[at] ^= change[1];
+    for [position, bits] in bytes.as_chunks().0 {
+        let at = usize::from(*position) % changed.len();
+        changed[at] ^= bits;
     }
     if let Ok(text) = String::from_utf8(changed) {
         assert!(keyring.verify(&text).is_err() || text == **valid, "{text:?} is accepted as a token");

@@ -11,7 +11,6 @@ use shkv_proto::map::DEFAULT_KEYSPACE;
 use shkv_proto::message::CopyProgress;
 use shkv_proto::{KeyspaceId, Map, ShardId};
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -50,9 +49,9 @@ pub(super) struct Copies {
 }
 
 impl CopyStore for Copies {
-    type Error = Infallible;
+    type Error = !;
 
-    fn progress(&self, shard: ShardOfKeyspace) -> Result<CopyProgress, Infallible> {
+    fn progress(&self, shard: ShardOfKeyspace) -> Result<CopyProgress, !> {
         Ok(self
             .pages
             .lock()
@@ -63,18 +62,18 @@ impl CopyStore for Copies {
             .unwrap_or_default())
     }
 
-    fn restart(&self, shard: ShardOfKeyspace) -> Result<(), Infallible> {
+    fn restart(&self, shard: ShardOfKeyspace) -> Result<(), !> {
         self.pages.lock().remove(&shard);
         self.restarts.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
-    fn append(&self, shard: ShardOfKeyspace, page: &Page) -> Result<(), Infallible> {
+    fn append(&self, shard: ShardOfKeyspace, page: &Page) -> Result<(), !> {
         self.pages.lock().entry(shard).or_default().push(page.clone());
         Ok(())
     }
 
-    fn sync(&self, _: ShardOfKeyspace) -> Result<(), Infallible> {
+    fn sync(&self, _: ShardOfKeyspace) -> Result<(), !> {
         Ok(())
     }
 }

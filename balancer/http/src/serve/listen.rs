@@ -21,7 +21,6 @@ use shkv_net::platform::net::{TcpListener, TcpStream, is_remote};
 use shkv_net::task::boxed;
 use shkv_net::tls::{Stream, WebTls};
 use shkv_net::{admission, member};
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -145,7 +144,7 @@ async fn serve_connection(stream: TcpStream, endpoint: Arc<Endpoint>, close: Can
             phase.begin();
             let answer = endpoint.answer(request, is_exposed).await;
             phase.end();
-            Ok::<_, Infallible>(answer)
+            Ok::<_, !>(answer)
         }
     });
     let ended = {

@@ -22,7 +22,6 @@ use shkv_net::member;
 use shkv_net::memory::Pool;
 use shkv_proto::message::Failure;
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::time::{Instant, timeout_at};
@@ -230,9 +229,9 @@ struct TextBody {
 
 impl HttpBody for TextBody {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = !;
 
-    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, !>>> {
         let chunk = self.chunks.pop_front();
         self.bytes -= chunk.as_ref().map_or(0, Bytes::len);
         Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk))))

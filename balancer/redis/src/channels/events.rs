@@ -65,7 +65,7 @@ impl Task {
         }
     }
 
-    async fn watch(&self) -> Result<std::convert::Infallible, Failure> {
+    async fn watch(&self) -> Result<!, Failure> {
         let is_restart = self.started.is_cancelled();
         let mut feed = Feed::open(&self.store, self.database).await?;
         if is_restart {

@@ -67,7 +67,7 @@ impl ClusterClient {
 
     /// Calls `close` whenever this member loses slots while the client subscribes to events.
     /// Must run while the connection is open, and never ends.
-    pub(crate) async fn follow(&self, close: impl Fn()) -> std::convert::Infallible {
+    pub(crate) async fn follow(&self, close: impl Fn()) -> ! {
         let mut changes = self.slots.subscribe();
         self.assume_current_layout();
         loop {

@@ -13,7 +13,6 @@ use shkv_net::tls::ReadHalf;
 use shkv_proto::limits::OUTBOX_BYTES_SOFT;
 use shkv_proto::message::Failure;
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::io;
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -125,7 +124,7 @@ impl Input {
     }
 
     /// Reads ahead until the stream ends or fails, and then waits. Cancel-safe.
-    pub(super) async fn fill(&mut self, budget: &Budget, outbox: &Outbox) -> Infallible {
+    pub(super) async fn fill(&mut self, budget: &Budget, outbox: &Outbox) -> ! {
         while self.stage != Stage::Ended {
             let Some((chunk, _)) = self.ahead.back_mut().filter(|(chunk, _)| chunk.len() < READ_BYTES) else {
                 if let Some((_, charge @ None)) = self.ahead.back_mut() {

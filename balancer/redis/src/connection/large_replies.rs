@@ -224,10 +224,11 @@ impl Connection {
             loop {
                 let changed = self.deferral_changed.notified();
                 if self.pending.lock().waits_for_memory() {
-                    return Box::pin(input.fill(&self.server.read_ahead, &self.outbox)).await;
+                    break;
                 }
                 changed.await;
             }
+            Box::pin(input.fill(&self.server.read_ahead, &self.outbox)).await
         };
         tokio::select! { // cancel-safe: bytes that were read are in a chunk
             biased;

@@ -20,7 +20,7 @@ impl TransactionClock {
         let now_us = if is_near { local_us } else { shard_us + local_us % 1_000 };
         let first = |unused: u64| if unused > now_us + BACKWARDS_US_MAX { now_us } else { now_us.max(unused) };
         let take = |unused| Some(first(unused) + count as u64);
-        first(self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).unwrap_or_else(|unused| unused))
+        first(self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, take).unwrap_or_else(|unused| unused))
     }
 }
 

@@ -59,7 +59,7 @@ fn sha1_hex(call: &Call<'_>) -> Result<Value> {
         return Err(Error::runtime("wrong number of arguments"));
     }
     let string = call.lua.coerce_string(call.value(1)?)?;
-    let bytes = string.as_ref().map(mlua::String::as_bytes);
+    let bytes = string.as_ref().map(mlua::LuaString::as_bytes);
     let bytes = bytes.as_deref().unwrap_or_default();
     call.meter.charge(call.lua, bytes.len() as u64)?;
     call.new_string(Digest::of(bytes).to_string().as_bytes())

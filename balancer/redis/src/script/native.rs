@@ -23,7 +23,10 @@ pub(super) struct Call<'a> {
 
 impl Call<'_> {
     /// Calls `function`, and returns its result or the text of its error. Scripts expect errors to be strings, but mlua raises userdata.
-    pub(super) fn run(&self, function: impl FnOnce(&Self) -> Result<Value>) -> Result<(Value, Option<mlua::String>)> {
+    pub(super) fn run(
+        &self,
+        function: impl FnOnce(&Self) -> Result<Value>,
+    ) -> Result<(Value, Option<mlua::LuaString>)> {
         self.meter.enforce_memory(self.lua, false)?;
         let result = self.meter.charge_value(self.lua, 0).and_then(|()| function(self));
         let result = match result {
@@ -51,7 +54,7 @@ impl Call<'_> {
     }
 
     /// Returns an argument that is a string or a number, and counts the work of reading it.
-    pub(super) fn string(&self, position: usize) -> Result<mlua::String> {
+    pub(super) fn string(&self, position: usize) -> Result<mlua::LuaString> {
         let string = self.lua.coerce_string(self.value(position)?)?;
         let string = string.ok_or_else(|| self.bad_argument(position, "string expected"))?;
         self.meter.charge_value(self.lua, string.as_bytes().len())?;

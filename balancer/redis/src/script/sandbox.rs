@@ -9,7 +9,8 @@ use super::{binary, json, library, pattern};
 use crate::commands::info::REDIS_VERSION;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
-use mlua::{ChunkMode, Error, Function, HookTriggers, Lua, LuaOptions, Result, StdLib, Table, Value, VmState};
+use mlua::chunk::ChunkMode;
+use mlua::{Error, Function, HookTriggers, Lua, LuaOptions, Result, StdLib, Table, Value, VmState};
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -288,7 +289,8 @@ fn natives(lua: &Lua, meter: &Rc<Meter>, random: &Rc<Random>) -> Result<Table> {
 
 /// Returns the line that the script is executing. It is unknown after a tail call into the library, as in `return redis.call(…)`.
 fn script_line(lua: &Lua) -> Option<usize> {
-    let line =
-        |frame: &mlua::Debug<'_>| frame.current_line().filter(|_| frame.source().source.as_deref() == Some(CHUNK_NAME));
+    let line = |frame: &mlua::debug::Debug<'_>| {
+        frame.current_line().filter(|_| frame.source().source.as_deref() == Some(CHUNK_NAME))
+    };
     (0..FRAMES_MAX).find_map(|level| lua.inspect_stack(level, line)?)
 }

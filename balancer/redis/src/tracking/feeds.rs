@@ -30,7 +30,6 @@ use shkv_proto::keys::prefix_end;
 use shkv_proto::message::{Changes, Consistency, Failure, Scan};
 use shkv_proto::{KeyspaceId, ShardId};
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -182,7 +181,7 @@ impl Tracking {
         }
     }
 
-    async fn follow(&self, database: usize) -> Result<Infallible, Failure> {
+    async fn follow(&self, database: usize) -> Result<!, Failure> {
         let opened = timeout(OPEN_TIMEOUT.get(), Feed::open(&self.executor.store, database)).await;
         let mut feed = opened.map_err(|_| late())??;
         let Checks { progress, started, passed, requested, needs_all, ended } = &self.checks[database];

@@ -7,7 +7,7 @@ use csv::{ByteRecord, ErrorKind, ReaderBuilder};
 use std::io::{self, BufRead, Write};
 
 /// Delimiters that are detected.
-const DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
+const DELIMITERS: [u8; 4] = *b",;\t|";
 
 /// Converts all rows to lines of JSON. Each row keeps its line number in the CSV file, so that errors can be located.
 ///

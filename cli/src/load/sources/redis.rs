@@ -196,7 +196,7 @@ fn convert_hashes(
         for part in hash.parts() {
             let count = (part.len() / 2).to_string();
             let mut words: Vec<&[u8]> = vec![b"HPTTL", hash.key, b"FIELDS", count.as_bytes()];
-            words.extend(part.chunks_exact(2).map(|pair| &pair[0][..]));
+            words.extend(part.as_chunks().0.iter().map(|[name, _]| &name[..]));
             redis.add(&words);
         }
     }
@@ -212,9 +212,9 @@ fn convert_hashes(
                 }
                 other => return Err(unexpected(&other)),
             };
-            for pair in part.chunks_exact(2) {
+            for [name, value] in part.as_chunks().0 {
                 let expires = if has_expiries { read_expiry(redis)? } else { Some(NEVER) };
-                fields.extend(expires.map(|expires| (pair[0].clone(), Field { value: pair[1].clone(), expires })));
+                fields.extend(expires.map(|expires| (name.clone(), Field { value: value.clone(), expires })));
             }
         }
         let value = match error {
@@ -300,9 +300,9 @@ fn collection_of(kind: &[u8], items: &[Bytes]) -> Result<Bytes, String> {
     };
     let mut collection = Collection::new(collection_type, 0);
     if collection_type == CollectionType::SortedSet {
-        for pair in items.chunks_exact(2) {
-            let score = std::str::from_utf8(&pair[1]).ok().and_then(|score| score.parse().ok());
-            collection.scored(score.ok_or("a score is not a number")?, &pair[0]);
+        for [member, score] in items.as_chunks().0 {
+            let score = std::str::from_utf8(score).ok().and_then(|score| score.parse().ok());
+            collection.scored(score.ok_or("a score is not a number")?, member);
         }
     } else {
         items.iter().for_each(|item| collection.item(item));
@@ -314,10 +314,10 @@ fn collection_of(kind: &[u8], items: &[Bytes]) -> Result<Bytes, String> {
 fn json_of(kind: &[u8], items: &[Bytes]) -> Result<Bytes, String> {
     let texts: Result<Vec<&str>, _> = items.iter().map(|item| std::str::from_utf8(item)).collect();
     let mut texts = texts.map_err(|_| "it contains an item that is not UTF-8, which JSON cannot represent")?;
-    let pairs = |texts: &[&str]| texts.chunks_exact(2).map(|pair| (pair[0].to_owned(), pair[1].to_owned())).collect();
+    let (pairs, _) = texts.as_chunks::<2>();
     let json = match kind {
-        b"hash" => return Ok(object(texts.chunks_exact(2).map(|pair| (pair[0], pair[1]))).into()),
-        b"zset" => serde_json::to_vec::<Vec<(String, String)>>(&pairs(&texts)),
+        b"hash" => return Ok(object(pairs.iter().map(|[name, value]| (*name, *value))).into()),
+        b"zset" => serde_json::to_vec(pairs),
         b"set" => {
             texts.sort_unstable();
             serde_json::to_vec(&texts)

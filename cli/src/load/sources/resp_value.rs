@@ -71,7 +71,7 @@ impl Value {
 
     /// Returns a field of an array of names and values.
     pub fn field(&self, name: &str) -> Option<&Self> {
-        Some(&self.array()?.chunks_exact(2).find(|pair| pair[0].text().is_some_and(|text| text == name))?[1])
+        Some(&self.array()?.as_chunks().0.iter().find(|[key, _]| key.text().is_some_and(|text| text == name))?[1])
     }
 
     pub fn each<T>(&self, convert: impl Fn(&Self) -> Option<T>) -> Option<Vec<T>> {

@@ -194,8 +194,8 @@ impl<'a> ReadSet<'a> {
         }
         let has_room = if self.is_ahead { self.fetched.has_room_ahead() } else { self.fetched.has_room() };
         match has_room.then(|| FetchedRow::read(&self.view.base, key, part, &Access::MEMORY)) {
-            Some(Ok(row)) => self.fetched.add(Key::from_slice(key), row),
-            Some(Err(_)) => self.misses.push(Miss::Row(Key::from_slice(key), part)), // the fetch reports real errors
+            Some(Ok(row)) => self.fetched.add(Key::from(key), row),
+            Some(Err(_)) => self.misses.push(Miss::Row(Key::from(key), part)), // the fetch reports real errors
             None => self.is_complete = false,
         }
     }

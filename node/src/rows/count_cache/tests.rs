@@ -54,7 +54,7 @@ impl CountedShard {
     fn count(&mut self, range: Range<&[u8]>) -> RowCount {
         self.rows_read = 0;
         let mut sum = RowCount::default();
-        let mut start = Key::from_slice(range.start);
+        let mut start = Key::from(range.start);
         while start[..] < *range.end {
             let now = self.view.state.clock_ms;
             let cached = self.view.counts.get_mut().look_up(&start[..]..range.end, now, |_| false, 2, &self.budget);
@@ -123,7 +123,7 @@ fn check_steps(steps: Vec<Step>) {
     let mut shard = CountedShard::new(store.base(SHARD).unwrap(), KEYS);
     let mut model = BTreeMap::from_iter((0..KEYS).map(|key| (key, NEVER)));
     let mut reads = Vec::new();
-    let key_of = |key: u16| Key::from_slice(&key.to_be_bytes());
+    let key_of = |key: u16| Key::from(&key.to_be_bytes());
     for step in steps {
         let now = shard.view.state.clock_ms;
         model.retain(|_, expires| *expires > now);

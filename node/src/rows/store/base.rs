@@ -138,7 +138,7 @@ impl FlushedRows {
     /// Reads the uncached rows of some keys in parallel, before the caller gets them sequentially.
     pub fn read_ahead<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         let uncached = keys.filter(|key| self.get_with(key, &Access::MEMORY, |_| Some(())).is_err());
-        let uncached = Vec::from_iter(uncached.map(Key::from_slice));
+        let uncached = Vec::from_iter(uncached.map(Key::from));
         if let Some(stored) = self.stored().filter(|_| uncached.len() > 1) {
             read_ahead::rows(&stored.tables, uncached);
         }
@@ -306,7 +306,7 @@ impl FlushedRows {
     /// [`StoreError`].
     pub fn history_range(&self) -> Result<FlushedRange, StoreError> {
         let Some((flushed, table)) = self.flushed.as_ref().zip(self.history()) else { return Ok(FlushedRange(None)) };
-        let rows = table.rows.range::<&[u8]>(..).map_err(StoreError::of)?;
+        let rows = table.rows.range_owned(..).map_err(StoreError::of)?;
         Ok(FlushedRange(Some(MergedRows::of_plain(rows, &flushed.stored.tables))))
     }
 }

@@ -42,7 +42,7 @@ impl BranchCache {
     /// Fills `out` with the page at an offset. Returns whether it is cached.
     pub(super) fn get(&self, offset: u64, out: &mut [u8]) -> bool {
         let page = self.cached.lock().pages.get(&offset).cloned();
-        page.is_some_and(|page| lz4_flex::decompress_into(&page, out).is_ok_and(|length| length == out.len()))
+        page.is_some_and(|page| lz4_flex::block::decompress_into(&page, out).is_ok_and(|length| length == out.len()))
     }
 
     /// Adds a page that was read, if it is a branch.
@@ -50,7 +50,7 @@ impl BranchCache {
         if page.len() != PAGE_BYTES || page[0] != BRANCH {
             return;
         }
-        let page = Arc::<[u8]>::from(lz4_flex::compress(page));
+        let page = Arc::<[u8]>::from(lz4_flex::block::compress(page));
         let mut cached = self.cached.lock();
         cached.remove(offset);
         cached.bytes += page.len() + ENTRY_BYTES;

@@ -72,7 +72,7 @@ fn remove_front(txn: &Transaction, number: u64, budget: &mut usize) -> Result<bo
     let name = &name(number);
     let mut table: Table<'_> = txn.table(name)?;
     let mut end = None;
-    for (number, row) in entries_with(ahead, table.range::<&[u8]>(..).map_err(StoreError::of)?).enumerate() {
+    for (number, row) in entries_with(ahead, table.range(..).map_err(StoreError::of)?).enumerate() {
         yield_every_few_rows(number);
         let (key, stored) = row.map_err(StoreError::of)?;
         if *budget == 0 {

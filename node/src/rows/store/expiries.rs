@@ -54,7 +54,7 @@ pub(super) fn mark_outdated(entries: &mut [ExpiringRow], rows: &RowTables) -> Re
             entry.version = None;
         }
         if has_waited && !std::mem::replace(&mut has_read_ahead, true) {
-            let keys = rest.iter().filter(|entry| entry.version.is_some()).map(|entry| Key::from_slice(entry.key()));
+            let keys = rest.iter().filter(|entry| entry.version.is_some()).map(|entry| Key::from(entry.key()));
             read_ahead::rows(&Arc::new(rows.only_runs()), keys.collect());
         }
     }

@@ -358,9 +358,9 @@ fn read_replaced<'a, K: Iterator<Item = &'a [u8]>>(
     keys: impl Fn() -> K,
     reads_all: bool,
 ) -> bool {
-    let is_cold = read_ahead::rows(tables, keys().filter(|key| sample_weight(key) > 0).map(Key::from_slice).collect());
+    let is_cold = read_ahead::rows(tables, keys().filter(|key| sample_weight(key) > 0).map(Key::from).collect());
     if is_cold {
-        read_ahead::rows(tables, keys().filter(|key| reads_all || is_hidden(key)).map(Key::from_slice).collect());
+        read_ahead::rows(tables, keys().filter(|key| reads_all || is_hidden(key)).map(Key::from).collect());
     }
     is_cold
 }

@@ -269,7 +269,7 @@ fn step(table: &mut Table<'_>, state: &mut TableState, examined_max: u64) -> Res
     let mut next = is_in_changes.then(|| vec![OLD_ROWS]);
     let mut unneeded = Vec::new();
     let (mut examined, mut removed) = (0, 0);
-    for (number, row) in table.range::<&[u8]>(&position[..]..&end[..]).map_err(StoreError::of)?.enumerate() {
+    for (number, row) in table.range(&position[..]..&end[..]).map_err(StoreError::of)?.enumerate() {
         yield_every_few_rows(number);
         let (key, value) = row.map_err(StoreError::of)?;
         if examined >= examined_max {

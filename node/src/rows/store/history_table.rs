@@ -16,7 +16,7 @@ use crate::rows::arena::Slot;
 use crate::rows::change_log::ChangeReader;
 use crate::rows::marks::Retention;
 use crate::rows::memtable::Memtable;
-use redb::{AccessGuard, ReadTransaction, ReadableTable, TableError};
+use redb::{OwnedAccessGuard, ReadTransaction, ReadableTable, TableError};
 use shkv_proto::ShardId;
 use shkv_proto::limits::KEY_BYTES_MAX;
 use shkv_proto::message::Scan;
@@ -33,7 +33,7 @@ const REVISION_BYTES: usize = 8;
 /// Number of versions of one key that a scan passes before it searches the next key.
 const PASSED_MAX: usize = if cfg!(test) { 2 } else { 8 };
 
-type Guard = AccessGuard<'static, &'static [u8]>;
+type Guard = OwnedAccessGuard<&'static [u8]>;
 
 /// The first row of the table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -139,7 +139,7 @@ impl HistoryTable {
     pub(super) fn old_row(&self, key: &[u8], revision: u64) -> Result<Option<Guard>, StoreError> {
         let Some(replaced_min) = revision.checked_add(1) else { return Ok(None) }; // the present shows no old rows
         let (from, to) = (old_row_key(key, replaced_min), old_row_key(key, u64::MAX));
-        let next = self.rows.range::<&[u8]>(&from[..]..&to[..]).map_err(StoreError::of)?.next();
+        let next = self.rows.range_owned(&from[..]..&to[..]).map_err(StoreError::of)?.next();
         let Some((_, stored)) = next.transpose().map_err(StoreError::of)? else { return Ok(None) };
         Ok((decode_row(stored.value())?.version <= revision).then_some(stored))
     }
@@ -147,7 +147,7 @@ impl HistoryTable {
     /// Passes blocks of changes to `reader` until its page is full.
     pub(super) fn read_changes(&self, reader: &mut ChangeReader<'_>) -> Result<(), StoreError> {
         let from = changes_key(reader.upto() + 1);
-        for block in self.rows.range::<&[u8]>(&from[..]..&[OLD_ROWS][..]).map_err(StoreError::of)? {
+        for block in self.rows.range_owned(&from[..]..&[OLD_ROWS][..]).map_err(StoreError::of)? {
             if !reader.read(block.map_err(StoreError::of)?.1.value())? {
                 break;
             }
@@ -181,7 +181,7 @@ pub struct OldRows<'a> {
     end: Vec<u8>,
     reverse: bool,
     revision: u64,
-    rows: redb::Range<'static, &'static [u8], &'static [u8]>,
+    rows: redb::OwnedRange<&'static [u8], &'static [u8]>,
     peeked: Option<(Guard, Guard)>,
 }
 
@@ -189,7 +189,7 @@ impl<'a> OldRows<'a> {
     pub(super) fn new(table: &'a HistoryTable, scan: &Scan, revision: u64) -> Result<Self, StoreError> {
         let start = escaped(&scan.start);
         let end = scan.end.as_deref().map_or_else(|| END_KEY.to_vec(), escaped);
-        let rows = table.rows.range::<&[u8]>(&start[..]..&end[..]).map_err(StoreError::of)?;
+        let rows = table.rows.range_owned(&start[..]..&end[..]).map_err(StoreError::of)?;
         let mut old_rows = Self { table, start, end, reverse: scan.reverse, revision, rows, peeked: None };
         old_rows.advance()?;
         Ok(old_rows)
@@ -223,7 +223,7 @@ impl<'a> OldRows<'a> {
             true => (Bound::Included(&self.start[..]), Bound::Excluded(&passed[..])),
             false => (Bound::Excluded(&passed[..]), Bound::Excluded(&self.end[..])),
         };
-        self.rows = self.table.rows.range::<&[u8]>(range).map_err(StoreError::of)?;
+        self.rows = self.table.rows.range_owned(range).map_err(StoreError::of)?;
         self.advance()?;
         found.stored = self.table.old_row(&found.key, self.revision)?;
         Ok(Some(found))

@@ -35,5 +35,5 @@ pub fn has_large_rows() -> bool {
 /// Lowers the prediction before a read runs. Reads that only wait must not lower it: their rows may all be large.
 pub fn lower_prediction() {
     let lower = |recent: usize| (recent > ROW_BYTES).then(|| recent - recent / DECAY_DIVISOR);
-    member::with(|member| _ = member.recent_row_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, lower));
+    member::with(|member| _ = member.recent_row_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, lower));
 }

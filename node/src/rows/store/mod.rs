@@ -317,7 +317,7 @@ impl Store {
             let read = store.current.begin_read()?;
             match read.open_table(REPLICAS) {
                 Ok(table) => {
-                    for item in table.range::<u32>(..).map_err(StoreError::of)? {
+                    for item in table.range(..).map_err(StoreError::of)? {
                         let (shard, meta) = item.map_err(StoreError::of)?;
                         let meta = codec::decode(meta.value())
                             .map_err(|error| StoreError(format!("replica of shard {}: {error}", shard.value())))?;

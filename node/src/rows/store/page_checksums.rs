@@ -135,8 +135,8 @@ impl PageChecksums {
         debug_assert!(offset.is_multiple_of(PAGE_BYTES as u64), "pages at {offset}");
         debug_assert!(pages.len().is_multiple_of(PAGE_BYTES), "{} bytes are not whole pages", pages.len());
         let first = offset / PAGE_BYTES as u64;
-        let checksums: SmallVec<[u8; 64]> = (first..)
-            .zip(pages.chunks_exact(PAGE_BYTES))
+        let checksums: SmallVec<u8, 64> = (first..)
+            .zip(pages.as_chunks::<PAGE_BYTES>().0)
             .flat_map(
                 |(number, page)| if number == 0 { [0; CHECKSUM_BYTES] } else { checksum(number, page).to_le_bytes() },
             )
@@ -201,8 +201,8 @@ impl PageChecksums {
         let is_whole = offset.is_multiple_of(PAGE_BYTES as u64) && pages.len().is_multiple_of(PAGE_BYTES);
         let (Some(file), true) = (self.file.get(), is_whole) else { return Ok(Comparison::Match) };
         let (first, count) = (offset / PAGE_BYTES as u64, pages.len() / PAGE_BYTES);
-        let mut checksums: SmallVec<[u8; INLINE_PAGES * CHECKSUM_BYTES]> =
-            SmallVec::from_elem(0, count * CHECKSUM_BYTES);
+        let mut checksums: SmallVec<u8, { INLINE_PAGES * CHECKSUM_BYTES }> =
+            std::iter::repeat_n(0, count * CHECKSUM_BYTES).collect();
         let at = first * CHECKSUM_BYTES as u64;
         let file_bytes = self.bytes.load(Ordering::Acquire);
         let stored_bytes = file_bytes.saturating_sub(at).min(checksums.len() as u64) as usize;
@@ -211,8 +211,9 @@ impl PageChecksums {
                 .read(&mut checksums[..stored_bytes], at, file_bytes, |out, at| disk_waits::read(&**file, out, at))?;
         }
         let mut compared = Comparison::Match;
-        for ((number, page), stored) in
-            (first..).zip(pages.chunks_exact(PAGE_BYTES)).zip(checksums.chunks_exact(CHECKSUM_BYTES))
+        for ((number, page), stored) in (first..)
+            .zip(pages.as_chunks::<PAGE_BYTES>().0)
+            .zip(checksums.as_chunks::<CHECKSUM_BYTES>().0.iter().copied())
         {
             if number == 0 || (!skip.is_empty() && skip.binary_search(&number).is_ok()) {
                 continue;

@@ -269,7 +269,7 @@ fn copy_part<const SHORTENS: bool>(
     }
     let Some(start) = backlog.uncopied.take() else { return Ok(()) };
     let mut end = to.upper_bound_mut(Bound::<&[u8]>::Unbounded)?;
-    let entries = from.range::<&[u8]>((start.as_ref().map(Vec::as_slice), Bound::Unbounded))?;
+    let entries = from.range((start.as_ref().map(Vec::as_slice), Bound::Unbounded))?;
     let ahead = blocks::filters_name(name).and_then(|filters| ScanAhead::of_tables(read, [name.to_owned(), filters]));
     for (number, entry) in entries_with(ahead, entries).enumerate() {
         yield_every_few_rows(number);

@@ -7,7 +7,6 @@ use super::write_behind::WriteBehind;
 use parking_lot::Mutex;
 use redb::{Builder, Database, ReadTransaction, ReadableDatabase};
 use std::collections::VecDeque;
-use std::io;
 use std::sync::Arc;
 
 /// The fraction (numerator, denominator) of the memory for pages that is passed to redb as its cache size. redb uses
@@ -109,11 +108,11 @@ impl std::fmt::Debug for FileBackend {
 }
 
 impl redb::StorageBackend for FileBackend {
-    fn len(&self) -> io::Result<u64> {
-        self.file.bytes()
+    fn len(&self) -> Result<u64, redb::BackendError> {
+        Ok(self.file.bytes()?)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), redb::BackendError> {
         if !self.branches.get(offset, out) {
             self.file.read_at(out, offset)?;
             self.branches.insert(offset, out);
@@ -121,16 +120,16 @@ impl redb::StorageBackend for FileBackend {
         Ok(())
     }
 
-    fn set_len(&self, bytes: u64) -> io::Result<()> {
-        self.file.resize(bytes)
+    fn set_len(&self, bytes: u64) -> Result<(), redb::BackendError> {
+        Ok(self.file.resize(bytes)?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
-        self.file.sync()
+    fn sync_data(&self) -> Result<(), redb::BackendError> {
+        Ok(self.file.sync()?)
     }
 
-    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), redb::BackendError> {
         self.branches.invalidate(offset, bytes.len());
-        self.file.write_at(bytes, offset)
+        Ok(self.file.write_at(bytes, offset)?)
     }
 }

@@ -504,7 +504,7 @@ fn damaged_pages_never_return_wrong_rows() {
     fs::write(&checksums, damaged).unwrap();
     let (store, errors) = open_with_checksums(folder.path()).unwrap();
     assert_eq!((wrong(&store).unwrap(), &errors.lock()[..]), (vec![], &[][..]));
-    let known = fs::read(&checksums).unwrap().chunks_exact(4).filter(|checksum| *checksum != [0; 4]).count();
+    let known = fs::read(&checksums).unwrap().as_chunks().0.iter().filter(|checksum| **checksum != [0; 4]).count();
     assert!(known > ROWS as usize, "{known} pages have checksums");
 }
 

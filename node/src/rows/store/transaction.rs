@@ -183,7 +183,7 @@ impl<'a, const SHORTENS: bool> Table<'a, SHORTENS> {
             removed(key, value);
             false
         };
-        self.table.retain_in::<&[u8], _>(range, remove).map_err(StoreError::of)
+        self.table.retain_in(range, remove).map_err(StoreError::of)
     }
 
     /// Returns the gap after the last entry below a bound.

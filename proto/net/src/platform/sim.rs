@@ -12,7 +12,6 @@ use rand::{Rng, RngExt, SeedableRng, TryRng};
 use shkv_proto::feature::SIMULATED_LEVEL;
 use std::any::Any;
 use std::cell::RefCell;
-use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -245,17 +244,17 @@ impl SimRng {
 }
 
 impl TryRng for SimRng {
-    type Error = Infallible;
+    type Error = !;
 
-    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+    fn try_next_u32(&mut self) -> Result<u32, !> {
         Ok(self.with(|rng| rng.next_u32()))
     }
 
-    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+    fn try_next_u64(&mut self) -> Result<u64, !> {
         Ok(self.with(|rng| rng.next_u64()))
     }
 
-    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), !> {
         self.with(|rng| rng.fill_bytes(bytes));
         Ok(())
     }

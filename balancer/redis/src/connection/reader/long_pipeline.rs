@@ -10,7 +10,6 @@ use crate::resp::parse::Parser;
 use crate::resp::reply::Reply;
 use bytes::BytesMut;
 use shkv_net::budget::FREE_BYTES;
-use std::convert::Infallible;
 use std::io;
 
 /// Number of errors that are queued at a time.
@@ -32,7 +31,7 @@ impl Reader {
         let finish_once_read = async {
             connection.outbox.drained_to(0).await;
             connection.close.finish.cancel();
-            std::future::pending::<Infallible>().await
+            std::future::pending::<!>().await
         };
         let refused = tokio::select! { // the first arm never ends
             biased;

@@ -168,7 +168,7 @@ fn compress(rows: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&(rows.len() as u32).to_le_bytes());
     let start = out.len();
     out.resize(start + lz4_flex::block::get_maximum_output_size(rows.len()), 0);
-    let length = lz4_flex::compress_into(rows, &mut out[start..]).expect("the buffer has the maximum size");
+    let length = lz4_flex::block::compress_into(rows, &mut out[start..]).expect("the buffer has the maximum size");
     out.truncate(start + length);
 }
 
@@ -199,7 +199,7 @@ fn decompress(chunk: PackedRow<'_>, out: &mut Vec<u8>) -> Result<(), InvalidBloc
         return Err(InvalidBlock);
     }
     out.resize(start + length, 0);
-    let written = lz4_flex::decompress_into(compressed, &mut out[start..]).map_err(|_| InvalidBlock)?;
+    let written = lz4_flex::block::decompress_into(compressed, &mut out[start..]).map_err(|_| InvalidBlock)?;
     if written == length && is_complete(&out[start..]) { Ok(()) } else { Err(InvalidBlock) }
 }
 

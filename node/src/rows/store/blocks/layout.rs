@@ -195,7 +195,7 @@ impl Layout {
             Err(TableError::TableDoesNotExist(_)) => return Ok(None),
             opened => opened.map_err(StoreError::of)?,
         };
-        let stored = table.get(key).map_err(StoreError::of)?;
+        let stored = table.get_owned(key).map_err(StoreError::of)?;
         stored.map(|stored| codec::decode(stored.value()).map_err(|_| StoreError::invalid("a layout"))).transpose()
     }
 

@@ -18,7 +18,7 @@ use std::ops::{Range, RangeBounds};
 use std::sync::Arc;
 
 type KeyRange<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
-type PlainRange = redb::Range<'static, ByteSlice, ByteSlice>;
+type PlainRange = redb::OwnedRange<ByteSlice, ByteSlice>;
 
 /// A flushed row, or a tombstone.
 pub struct BaseRow(RowBytes);
@@ -64,7 +64,7 @@ impl BaseRow {
 /// Iterator over the rows and tombstones of a key range. A newer table hides the same key in older ones.
 pub struct MergedRows {
     /// From new to old.
-    sources: SmallVec<[Source; 1]>,
+    sources: SmallVec<Source, 1>,
     /// Bytes of the rows that were skipped because newer ones hide them.
     pub(super) hidden_bytes: usize,
     /// Last, so that its file is dropped after the sources.
@@ -162,7 +162,7 @@ impl MergedRows {
     /// Adds the plain table, if present, as the oldest source.
     pub(super) fn add_plain(&mut self, tables: &RowTables, range: KeyRange<'_>) -> Result<(), StoreError> {
         if let Some(plain) = &tables.plain {
-            let rows = SourceRows::Plain(Box::new(plain.range::<&[u8]>(range).map_err(StoreError::of)?));
+            let rows = SourceRows::Plain(Box::new(plain.range_owned(range).map_err(StoreError::of)?));
             self.sources.push(Source { rows, head: None });
         }
         Ok(())
@@ -222,7 +222,7 @@ impl SourceRows {
 
 /// The blocks of a table from the start of a range on, in the direction of the iteration.
 enum Blocks {
-    Stored(Box<redb::Range<'static, BytesKey<false>, ByteSlice>>),
+    Stored(Box<redb::OwnedRange<BytesKey<false>, ByteSlice>>),
     Cached(BlockCursor),
 }
 
@@ -230,12 +230,12 @@ impl Blocks {
     fn stored(run: &RunTables, (start, end): KeyRange<'_>, reverse: bool) -> Result<Self, StoreError> {
         // A reverse iteration starts in the first block that ends at or after the end of the range.
         let highest = match end {
-            Included(end) | Excluded(end) if reverse => run.blocks.range(end..).map_err(StoreError::of)?.next(),
+            Included(end) | Excluded(end) if reverse => run.blocks.range_owned(end..).map_err(StoreError::of)?.next(),
             Included(_) | Excluded(_) | Unbounded => None,
         };
         let highest = highest.transpose().map_err(StoreError::of)?;
         let highest = highest.as_ref().map_or(Unbounded, |(last_key, _)| Included(last_key.value()));
-        Ok(Self::Stored(Box::new(run.blocks.range::<&[u8]>((start, highest)).map_err(StoreError::of)?)))
+        Ok(Self::Stored(Box::new(run.blocks.range_owned((start, highest)).map_err(StoreError::of)?)))
     }
 
     /// Returns the last key and the chunks of the next block.
@@ -246,7 +246,7 @@ impl Blocks {
             Self::Stored(blocks) => blocks.next(),
         };
         let Some((last_key, block)) = entry.transpose().map_err(StoreError::of)? else { return Ok(None) };
-        Ok(Some((Key::from_slice(last_key.value()), BlockRows::of(last_key.value(), block, &context.file)?.chunks)))
+        Ok(Some((Key::from(last_key.value()), BlockRows::of(last_key.value(), block, &context.file)?.chunks)))
     }
 }
 

@@ -9,6 +9,7 @@ use crate::optimisation::Optimisation;
 use crate::rows::memtable::Key;
 use crate::rows::store::disk_waits;
 use crate::rows::store::readers::{READERS_MAX, in_parallel};
+use redb::ReadableTable;
 use std::ops::Bound::{self, Excluded, Unbounded};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -70,10 +71,10 @@ impl ScanAhead {
             return;
         }
         let range = if self.reverse { (limit, Excluded(last_key)) } else { (Excluded(last_key), limit) };
-        let Ok(mut filters) = self.run.filters.range::<&[u8]>(range) else { return };
+        let Ok(mut filters) = self.run.filters.range(range) else { return };
         let next = || if self.reverse { filters.next_back() } else { filters.next() }?.ok();
         let keys = std::iter::from_fn(next).take(SCAN_BLOCKS_MAX.min(2 * self.passed));
-        let keys = Vec::from_iter(keys.map(|(last_key, _)| Key::from_slice(last_key.value())));
+        let keys = Vec::from_iter(keys.map(|(last_key, _)| Key::from(last_key.value())));
         self.ahead = keys.len();
         let run = self.run.clone();
         let budget = Budget::default();

@@ -9,13 +9,13 @@ use crate::rows::store::rows_file::RowsFile;
 use crate::rows::store::tables::{Rows, rows_named};
 use crate::rows::store::transaction::{ByteSlice, BytesKey, bytes_table};
 use bytes::{Buf, Bytes};
-use redb::{AccessGuard, ReadOnlyTable, ReadTransaction, ReadableTableMetadata, TableError};
+use redb::{OwnedAccessGuard, ReadOnlyTable, ReadTransaction, ReadableTable, ReadableTableMetadata, TableError};
 use std::io;
 use std::ops::Bound::{self, Included};
 use std::sync::Arc;
 
 pub(super) type RunTable = ReadOnlyTable<BytesKey<false>, ByteSlice>;
-pub(super) type Guard = AccessGuard<'static, ByteSlice>;
+pub(super) type Guard = OwnedAccessGuard<ByteSlice>;
 
 /// A stored row that was read.
 pub enum FoundRow {
@@ -111,7 +111,8 @@ impl RowTables {
         let in_run = |at: usize, hash: KeyHash| RunLookup::default().get(&self.runs[at], key, hash, &self.file);
         // The filter of the base is skipped: it would cost a page, like the block itself.
         self.find(key, in_run, |base| {
-            let next = base.blocks.range(key..).map_err(StoreError::of)?.next().transpose().map_err(StoreError::of)?;
+            let next =
+                base.blocks.range_owned(key..).map_err(StoreError::of)?.next().transpose().map_err(StoreError::of)?;
             next.map_or(Ok(None), |(last_key, block)| {
                 BlockRows::of(last_key.value(), block, &self.file)?.find(key, &self.file)
             })
@@ -144,7 +145,7 @@ impl RowTables {
             }
         }
         if let Some(plain) = &self.plain
-            && let Some(stored) = plain.get(key).map_err(StoreError::of)?
+            && let Some(stored) = plain.get_owned(key).map_err(StoreError::of)?
         {
             return Ok(Some(FoundRow::Plain(stored)));
         }
@@ -154,7 +155,7 @@ impl RowTables {
     /// Reads the filters of a key range, so that their pages are compared with their checksums.
     pub fn read_filters(&self, range: (Bound<&[u8]>, Bound<&[u8]>)) -> Result<(), StoreError> {
         for run in self.runs.iter().chain(&self.base) {
-            let mut filters = run.filters.range::<&[u8]>(range).map_err(StoreError::of)?;
+            let mut filters = run.filters.range(range).map_err(StoreError::of)?;
             filters.try_for_each(|filter| filter.map(drop)).map_err(StoreError::of)?;
         }
         Ok(())
@@ -185,7 +186,7 @@ impl<'a> SortedLookup<'a> {
 #[derive(Default)]
 struct RunLookup {
     /// The last key and the filter of the current block.
-    filter: Option<(AccessGuard<'static, BytesKey<false>>, Guard)>,
+    filter: Option<(OwnedAccessGuard<BytesKey<false>>, Guard)>,
     /// Its rows after the last key that was looked up, once it was read.
     rows: Option<BlockRows>,
     is_after_last_block: bool,
@@ -201,7 +202,7 @@ impl RunLookup {
         file: &RowsFile,
     ) -> Result<Option<Bytes>, StoreError> {
         if !self.is_after_last_block && self.filter.as_ref().is_none_or(|(last_key, _)| last_key.value() < key) {
-            let mut filters = run.filters.range::<&[u8]>((Included(key), Bound::Unbounded)).map_err(StoreError::of)?;
+            let mut filters = run.filters.range_owned((Included(key), Bound::Unbounded)).map_err(StoreError::of)?;
             let filter = filters.next().transpose().map_err(StoreError::of)?;
             *self = Self { is_after_last_block: filter.is_none(), filter, rows: None };
         }
@@ -211,7 +212,7 @@ impl RunLookup {
         let rows = match &mut self.rows {
             Some(rows) => rows,
             unread => {
-                let block = run.blocks.get(last_key.value()).map_err(StoreError::of)?;
+                let block = run.blocks.get_owned(last_key.value()).map_err(StoreError::of)?;
                 unread.insert(BlockRows::of(
                     last_key.value(),
                     block.ok_or_else(|| report_invalid("a filter", file))?,

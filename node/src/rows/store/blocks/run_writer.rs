@@ -223,8 +223,7 @@ impl RewriteAhead<'_> {
         if rows.peek().is_none_or(|first| *first.key <= *self.last_key) {
             return;
         }
-        let key_of =
-            |row: PackedRow<'_>| ChangedKey { key: Key::from_slice(row.key), is_written: change.writes(row.stored) };
+        let key_of = |row: PackedRow<'_>| ChangedKey { key: Key::from(row.key), is_written: change.writes(row.stored) };
         let keys = Vec::from_iter(rows.take(AHEAD_ROWS).map(key_of));
         self.last_key = keys[keys.len() - 1].key.clone();
         if let Ok(run) = self.txn.file.begin_read().and_then(|read| RunTables::open(&read, self.names.clone())) {
@@ -240,7 +239,7 @@ impl Group {
         let rows = block::decode(last_key, block.value()).map_err(|_| StoreError::invalid("a block"))?;
         let size = RunSize::of_block(PackedRows(&rows), last_key, block.value().len());
         self.replaced_size.combine(size, u64::saturating_add);
-        self.replaced.push(Key::from_slice(last_key));
+        self.replaced.push(Key::from(last_key));
         Ok(rows)
     }
 }

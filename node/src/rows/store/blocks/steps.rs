@@ -250,7 +250,7 @@ fn read_runs(sources: Range<usize>) -> Range<usize> {
 /// Keeps those entries in the expiry index that a newer run needs, because its row has the same expiry as a removed one.
 fn keep_reused(outdated: &mut Vec<ExpiringRow>, tables: &Arc<RowTables>) -> Result<(), StoreError> {
     outdated.sort_unstable_by(|one, other| one.key().cmp(other.key()));
-    read_ahead::rows(tables, outdated.iter().map(|entry| Key::from_slice(entry.key())).collect());
+    read_ahead::rows(tables, outdated.iter().map(|entry| Key::from(entry.key())).collect());
     let mut newest = SortedLookup::new(tables);
     for entry in std::mem::take(outdated) {
         if newest.get(entry.key())?.is_none_or(|row| expiry_of(row.as_ref()) != entry.expires()) {

@@ -17,7 +17,7 @@ use crate::rows::store::rows_file::RowsFile;
 use crate::rows::store::tables::Rows;
 use crate::rows::store::transaction::{ByteSlice, BytesKey};
 use bytes::Bytes;
-use redb::{AccessGuard, ReadOnlyTable, StorageError};
+use redb::{AccessGuard, ReadOnlyTable, ReadableTable, StorageError};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
@@ -130,13 +130,13 @@ impl CachedTable {
             Probe::At(key) | Probe::Before(key) => {
                 [self.read_side(table.range(..key)?.rev())?, self.read_side(table.range(key..)?)?]
             }
-            Probe::End => [self.read_side(table.range::<&[u8]>(..)?.rev())?, Side::default()],
+            Probe::End => [self.read_side(table.range(..)?.rev())?, Side::default()],
         })
     }
 
-    fn read_side<K>(
+    fn read_side<'t, K>(
         &self,
-        entries: impl Iterator<Item = Result<(AccessGuard<'static, K>, AccessGuard<'static, ByteSlice>), StorageError>>,
+        entries: impl Iterator<Item = Result<(AccessGuard<'t, K>, AccessGuard<'t, ByteSlice>), StorageError>>,
     ) -> Result<Side, StorageError>
     where
         K: for<'a> redb::Key<SelfType<'a> = &'a [u8]> + 'static,
@@ -145,7 +145,7 @@ impl CachedTable {
         let mut bytes = 0;
         for entry in entries {
             let (key, value) = entry?;
-            let key = Key::from_slice(key.value());
+            let key = Key::from(key.value());
             if 2 * side.len() >= self.span_blocks || bytes >= SIDE_BYTES_MAX {
                 return Ok((side, Some(key)));
             }
@@ -202,8 +202,8 @@ impl CachedTable {
         self.file.assert_may_wait();
         let last_key = span.entry(at).last_key;
         let stored = match &self.stored {
-            Stored::Run(run) => run.blocks.get(last_key),
-            Stored::Plain(rows) => rows.get(last_key),
+            Stored::Run(run) => run.blocks.get_owned(last_key),
+            Stored::Plain(rows) => rows.get_owned(last_key),
         };
         let stored = stored.map_err(StoreError::of)?.ok_or_else(|| report_invalid("a filter", &self.file))?;
         let invalid = |_| report_invalid("a block", &self.file);
@@ -260,6 +260,6 @@ impl BlockCursor {
         let at = self.at - usize::from(reverse);
         let block = self.table.block(&self.span, at, &self.access, Priority::Probation)?;
         self.at = at + usize::from(!reverse);
-        Ok(Some((Key::from_slice(self.span.entry(at).last_key), block.chunks.clone())))
+        Ok(Some((Key::from(self.span.entry(at).last_key), block.chunks.clone())))
     }
 }

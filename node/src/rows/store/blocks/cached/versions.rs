@@ -170,7 +170,7 @@ impl ChangeRecorder<'_> {
                 Some(slot)
             });
             start = start.map(|_| next_key(&last_key));
-            changes.insert(Key::from_slice(&last_key), Some(WrittenBlock { filter, slot }));
+            changes.insert(Key::from(&last_key[..]), Some(WrittenBlock { filter, slot }));
         }
     }
 }
