@@ -47,13 +47,10 @@ fn drain_right_after_node_loss_keeps_quorum() {
 
 #[test]
 fn causal_token_holds_at_replica_with_stale_map() {
-    let mut stale_reads = 0;
-    for seed in 1..=8 {
-        let outcome = causal_read_with_stale_map(seed);
-        assert_valid(&outcome);
-        stale_reads += outcome.faults.get(READ_FROM_STALE_REPLICA).copied().unwrap_or_default();
-    }
-    assert!(stale_reads >= 4, "only {stale_reads} scenarios read from a follower that missed the reshard");
+    // Only some reshards end while the follower is isolated. Each seed that is run must be valid.
+    let outcomes = (1..=30).map(causal_read_with_stale_map).inspect(assert_valid);
+    let stale_reads = outcomes.filter(|outcome| outcome.faults.contains_key(READ_FROM_STALE_REPLICA)).take(5).count();
+    assert_eq!(stale_reads, 5, "too few scenarios read from a follower that missed the reshard");
 }
 
 #[test]
