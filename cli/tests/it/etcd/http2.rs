@@ -194,6 +194,6 @@ fn unread_calls_end_without_their_connection() {
     etcd.put("read", "awaited");
     connection.send(WINDOW_UPDATE, 0, read, b"\x40\0\0\0");
     while !connection.receive().1.windows(7).any(|bytes| bytes == b"awaited") {}
-    connection.send(WINDOW_UPDATE, 0, unread[0], b"\x40\0\0\0");
-    while connection.receive().0 != HEADERS {} // its trailers
+    unread.into_iter().for_each(|stream| connection.send(WINDOW_UPDATE, 0, stream, b"\x40\0\0\0"));
+    while connection.receive().0 != HEADERS {} // the trailers of a call that has ended
 }
