@@ -6,6 +6,7 @@ use crate::sim::redis_workload::{Reply, read_line, send_pipeline, send_pipeline_
 use crate::sim::run::{Run, SeedReport};
 use crate::sim::swap_workload::SWAPS_FROM;
 use futures_util::future::{join, join_all};
+use shkv_net::member::{self, Scale};
 use shkv_net::platform::sim::ConnectionLoss;
 use shkv_node::inspect::Bug;
 use std::time::Duration;
@@ -122,12 +123,15 @@ fn send_scripts(run: &mut Run, addr: String) {
 
 fn abandon_writes(run: &mut Run) {
     let addr = prepare(run).remove(0);
+    // Only the next write of a connection keeps its place. In a tiny window, the read before the last one waits.
+    let windows = run.sim.with_process(run.cluster.balancers[0], |_| member::limits().windows);
+    let kinds = ABANDONED.len() - usize::from(windows == Some(Scale::Tiny));
     let leader = run.cluster.nodes[run.busiest_leader()].host;
     run.sim.pause(leader, true);
     run.run_clients("clients that give up", async move {
         let write_twice = async |number: usize| -> ClientResult {
             let key = format!("abandoned/{number}");
-            let commands = ABANDONED[number % ABANDONED.len()];
+            let commands = ABANDONED[number % kinds];
             let mut first = connect(&addr).await;
             first.write_all((commands.replace('K', &key) + "\r\n").as_bytes()).await?;
             sleep(Duration::from_millis(300 + 10 * number as u64)).await;
