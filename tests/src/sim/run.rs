@@ -345,7 +345,8 @@ impl Run {
             self.cluster.nodes.iter().map(|node| node.host).chain(self.cluster.balancers.clone()).collect::<Vec<_>>()
         {
             let in_use = |run: &Self| run.sim.with_process(host, |_| member::with(Member::in_use)).unwrap_or_default();
-            if !self.run_until(HEAL_MS_MAX, |run| in_use(run).is_empty()) {
+            // A client that vanishes with a full window keeps its response for a minute, unless others need the memory.
+            if !self.run_until(2 * HEAL_MS_MAX, |run| in_use(run).is_empty()) {
                 let name = &self.sim.hosts[host].name;
                 self.violations.push(format!("memory: without clients, {name} keeps {}", in_use(self).join(", ")));
             }
