@@ -12,6 +12,7 @@ use super::records::RecordBatch;
 use super::{Log, LogError, ShardWrite};
 use crate::yielding;
 use parking_lot::{Condvar, Mutex};
+#[cfg(debug_assertions)]
 use shkv_net::platform;
 use shkv_proto::message::LATENCY_BOUNDS_US;
 use std::panic::AssertUnwindSafe;

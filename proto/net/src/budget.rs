@@ -21,8 +21,8 @@ pub const SILENCE_MAX: Duration = Duration::from_secs(2);
 ///
 /// # Invariants
 /// 1. What a task holds is charged before the task waits for anything else: [`Charge::set`] neither waits nor fails.
-/// 2. A task that waits for more while it holds some uses [`Budget::make_room`]. The oldest such task gets the only
-///    [`Overdraft`], and waits only for charges that end without one. So these tasks cannot block each other.
+/// 2. A task that waits for more while it holds some uses `make_room`. The oldest such task gets the only
+///    `Overdraft`, and waits only for charges that end without one. So these tasks cannot block each other.
 /// 3. Waiters are served in the order of their arrival. One that is dropped leaves the line at once, and a charge that
 ///    is dropped is returned.
 #[derive(Clone, Debug)]
