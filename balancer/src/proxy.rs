@@ -18,6 +18,7 @@ use shkv_net::admission::{self, ConnectionPermit};
 use shkv_net::outbox::{Outbox, SharedStream};
 use shkv_net::platform::net::{TcpListener, TcpStream, is_remote};
 use shkv_net::pool::LinksByNode;
+use shkv_net::request_reader::RequestReader;
 use shkv_net::response_budget;
 use shkv_net::session::{self, Session, SessionError};
 use shkv_net::task::boxed;
@@ -36,14 +37,10 @@ use shkv_proto::tail::AdminTail;
 use shkv_proto::{Epoch, Frame, Header, Kind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
-use tokio::io::AsyncRead;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Timeout of a request without a deadline.
-const DEADLINE_DEFAULT: Duration = Duration::from_secs(5);
 /// Time after which clients should retry while no map has been read, in milliseconds.
 const NO_MAP_RETRY_MS: u32 = 100;
 
@@ -111,8 +108,8 @@ async fn serve(
     {
         tracing::warn!(target: "shkv::audit", ?from, %error, untold = not_logged, "a connection was refused");
     }
-    let Session { mut reader, writer, peer, build_info, caller, validity } = opened?;
-    reader.count_as_requests();
+    let Session { reader, writer, peer, build_info, caller, validity } = opened?;
+    let mut reader = RequestReader::charged(reader);
     let mut stream = SharedStream::new(writer);
     let connection = Arc::new(ProxyConnection {
         cluster: cluster.clone(),
@@ -163,10 +160,7 @@ fn welcome(cluster: &Cluster, hello: &Hello) -> Result<Welcome, Failure> {
 
 impl ProxyConnection {
     /// Reads and starts requests until the client closes the connection, violates the protocol, or the balancer stops.
-    async fn read_from<R: AsyncRead + Unpin>(
-        self: &Arc<Self>,
-        reader: &mut session::FrameReader<R>,
-    ) -> Result<(), SessionError> {
+    async fn read_from(self: &Arc<Self>, reader: &mut RequestReader) -> Result<(), SessionError> {
         let mut frames = Vec::new();
         loop {
             match self.cluster.stop.run_until_cancelled(self.next(reader, &mut frames)).await {
@@ -180,13 +174,13 @@ impl ProxyConnection {
     }
 
     /// Waits until the client has read enough of its answers, then reads its next requests.
-    async fn next<R: AsyncRead + Unpin>(
-        &self,
-        reader: &mut session::FrameReader<R>,
-        frames: &mut Vec<Frame>,
-    ) -> Result<bool, SessionError> {
+    async fn next(&self, reader: &mut RequestReader, frames: &mut Vec<Frame>) -> Result<bool, SessionError> {
         self.outbox.drained_to(OUTBOX_BYTES_SOFT).await;
-        reader.next_batch(frames).await
+        let refuse = |header: Header, failure: &Failure| {
+            self.cluster.metrics.count(header.kind, Some(failure));
+            self.outbox.push(&failed(header, failure));
+        };
+        reader.next_batch(frames, refuse).await
     }
 
     async fn start_all(self: &Arc<Self>, frames: &mut Vec<Frame>) {
@@ -232,11 +226,7 @@ impl ProxyConnection {
         now: Instant,
     ) -> Result<Option<Frame>, Failure> {
         let header = frame.header;
-        let deadline = now
-            + match header.deadline_ms {
-                0 => DEADLINE_DEFAULT,
-                some => Duration::from_millis(u64::from(some)),
-            };
+        let deadline = now + header.timeout();
         let map = Some(routes.map()).filter(|map| map.epoch != Epoch::NONE);
         self.caller.check(&frame, map)?;
         header.kind.check_sender(self.role)?;

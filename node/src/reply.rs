@@ -20,8 +20,6 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Deadline of a request that specifies none.
-const DEADLINE_DEFAULT: Duration = Duration::from_secs(5);
 /// Time from their arrival for which gets of large rows may hold up a balancer's connection, which all its clients
 /// share. The rest is refused. The balancer sends them again, behind the requests that have arrived since.
 const TURN_TIME_MAX: PeerTime = PeerTime::new(Duration::from_millis(250), 6);
@@ -218,15 +216,7 @@ impl Drop for Reply {
 
 /// Returns the deadline of a request that has just arrived.
 pub fn deadline_of(frame: &Frame) -> Instant {
-    Instant::now() + timeout_of(frame)
-}
-
-/// Returns the client's timeout for a request.
-pub fn timeout_of(frame: &Frame) -> Duration {
-    match frame.header.deadline_ms {
-        0 => DEADLINE_DEFAULT,
-        ms => Duration::from_millis(u64::from(ms)),
-    }
+    Instant::now() + frame.header.timeout()
 }
 
 /// Decodes a frame's head, or responds with a refusal and returns `None`.

@@ -21,6 +21,7 @@ use crate::ids::{Epoch, ShardId};
 pub use crate::kind::Kind;
 use crate::limits::{DEADLINE_MS_MAX, FRAME_BYTES_MAX, HEAD_BYTES_MAX};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use std::time::Duration;
 
 /// Length of the header.
 pub const HEADER_BYTES: usize = 40;
@@ -30,6 +31,8 @@ pub const VERSION: u8 = 1;
 pub const VERSION_MIN: u8 = 1;
 /// Bytes of the header after the length field.
 const HEADER_BYTES_AFTER_LENGTH: usize = HEADER_BYTES - 4;
+/// Timeout of a request without a deadline.
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 
 /// Header of a frame, without its length fields and its checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -59,6 +62,41 @@ impl Header {
     #[must_use]
     pub fn answer(&self, kind: Kind) -> Self {
         Self { kind, deadline_ms: 0, ..*self }
+    }
+
+    /// Returns the time for which the requesting side waits.
+    #[must_use]
+    pub fn timeout(&self) -> Duration {
+        match self.deadline_ms {
+            0 => TIMEOUT_DEFAULT,
+            ms => Duration::from_millis(ms.into()),
+        }
+    }
+
+    /// Decodes the first bytes of a frame. Only the whole frame has a checksum.
+    ///
+    /// # Errors
+    /// [`FrameError`] if a field is invalid.
+    #[inline]
+    pub fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Self, FrameError> {
+        let mut fields = &bytes[8..];
+        let version = fields.get_u8();
+        if !(VERSION_MIN..=VERSION).contains(&version) {
+            return Err(FrameError::Version(version));
+        }
+        let kind = Kind::from_number(fields.get_u8());
+        let reserved = fields.get_u16_le();
+        if reserved != 0 {
+            return Err(FrameError::Reserved(reserved));
+        }
+        let shard = ShardId(fields.get_u32_le());
+        let epoch = Epoch(fields.get_u64_le());
+        let request = fields.get_u64_le();
+        let deadline_ms = fields.get_u32_le();
+        if deadline_ms > DEADLINE_MS_MAX {
+            return Err(FrameError::Deadline(deadline_ms));
+        }
+        Ok(Self { kind, version, shard, epoch, request, deadline_ms })
     }
 }
 
@@ -140,35 +178,19 @@ impl Frame {
             return Ok(None);
         }
         let mut body = buffer.split_to(4 + length).freeze();
-        let mut fields = &body[4..HEADER_BYTES];
-        let found = fields.get_u32_le();
+        let found = (&body[4..]).get_u32_le();
         let expected = frame_checksum(&body[8..]);
         if found != expected {
             return Err(FrameError::Checksum { expected, found });
         }
-        let version = fields.get_u8();
-        if !(VERSION_MIN..=VERSION).contains(&version) {
-            return Err(FrameError::Version(version));
-        }
-        let kind = Kind::from_number(fields.get_u8());
-        let reserved = fields.get_u16_le();
-        if reserved != 0 {
-            return Err(FrameError::Reserved(reserved));
-        }
-        let shard = ShardId(fields.get_u32_le());
-        let epoch = Epoch(fields.get_u64_le());
-        let request = fields.get_u64_le();
-        let deadline_ms = fields.get_u32_le();
-        if deadline_ms > DEADLINE_MS_MAX {
-            return Err(FrameError::Deadline(deadline_ms));
-        }
-        let head_bytes = fields.get_u32_le() as usize;
-        body.advance(HEADER_BYTES);
+        let header = Header::decode(body.first_chunk().expect("the length was checked"))?;
+        body.advance(HEADER_BYTES - 4);
+        let head_bytes = body.get_u32_le() as usize;
         if head_bytes > body.len() || head_bytes > HEAD_BYTES_MAX {
             return Err(FrameError::Head(head_bytes));
         }
         let head = body.split_to(head_bytes);
-        Ok(Some(Self { header: Header { kind, version, shard, epoch, request, deadline_ms }, head, tail: body }))
+        Ok(Some(Self { header, head, tail: body }))
     }
 }
 

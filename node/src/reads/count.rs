@@ -7,7 +7,7 @@ use super::estimate::{EXACT_ROWS_MAX, Estimate};
 use super::scan::{self, ScanContext};
 use super::{ReadState, estimate, read_blocking, read_consistent};
 use crate::replica_view::ReplicaView;
-use crate::reply::{Reply, head_of, timeout_of};
+use crate::reply::{Reply, head_of};
 use crate::request_stats::{LongestWait, WaitReason};
 use crate::rows::count_cache::{AFTER_ALL_KEYS, CachedCounts, RowCount, SpanBudget};
 use crate::rows::memtable::Key;
@@ -39,7 +39,7 @@ pub async fn count(shared: Arc<Shared>, frame: Frame, reply: Reply) {
     let mut request = CountRequest {
         shared: &shared,
         context: ScanContext::of(&frame),
-        reply_at: shared.clock.now() + timeout_of(&frame).as_nanos() as u64 / 2,
+        reply_at: shared.clock.now() + frame.header.timeout().as_nanos() as u64 / 2,
         longest: &mut reply.longest,
         rows_read: 0,
         reads_max: READS_MAX,

@@ -9,7 +9,7 @@
 
 use super::{ReadState, read_after_quorum, read_blocking, read_consistent, read_row_blocking};
 use crate::replica_view::{ReplicaView, read_failed};
-use crate::reply::{Reply, deadline_of, timeout_of};
+use crate::reply::{Reply, deadline_of};
 use crate::rows::etcd_state::Lease;
 use crate::rows::page::{PageLimits, PageReader};
 use crate::rows::store::{Access, StoreError, if_cached};
@@ -112,7 +112,7 @@ async fn read_and_reply(shared: Arc<Shared>, replica_view: Arc<ReplicaView>, fra
     let query = checked_query(&frame);
     if let (Kind::EtcdWatch, EtcdQuery::Events { from, .. }) = (frame.header.kind, query) {
         shared.watchers.fetch_add(1, Ordering::Relaxed);
-        wait_for(&replica_view, from.revision, Instant::now() + timeout_of(&frame) / 2).await;
+        wait_for(&replica_view, from.revision, Instant::now() + frame.header.timeout() / 2).await;
         shared.watchers.fetch_sub(1, Ordering::Relaxed);
     }
     let read = || {

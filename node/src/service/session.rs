@@ -13,7 +13,7 @@ use crate::owner::snapshot_stream::IncomingSnapshot;
 use crate::owner::{Message, Waiter, WriteJob};
 use crate::reads::{self, scan};
 use crate::replica_view::PREFETCHED_MIN;
-use crate::reply::{Conn, Reply, head_of, timeout_of};
+use crate::reply::{Conn, Reply, head_of};
 use crate::reshard::{source, target};
 use crate::shared::Shared;
 use crate::snapshots;
@@ -23,6 +23,7 @@ use crate::yielding;
 use bytes::Bytes;
 use shkv_net::flow_control::Pacer;
 use shkv_net::outbox::SharedStream;
+use shkv_net::request_reader::RequestReader;
 use shkv_net::session::{Session, SessionError};
 use shkv_net::task::boxed;
 use shkv_net::write_ids::retry_id_of;
@@ -64,9 +65,10 @@ pub async fn serve(shared: Arc<Shared>, session: Session<Hello>, source: Option<
         Role::Balancer | Role::Client => None,
     };
     received.iter().for_each(|received| reader.report_large_reads(received.large.clone()));
-    if peer.role == Role::Client {
-        reader.count_as_requests(); // a balancer has counted what it forwards
-    }
+    let mut reader = match peer.role {
+        Role::Client => RequestReader::charged(reader),
+        Role::Balancer | Role::Node(_) => RequestReader::uncharged(reader), // a balancer has charged what it forwards
+    };
     let stream = SharedStream::new(writer);
     let conn = Arc::new(Conn::new(stream.clone(), peer.role, shared.clock, shared.request_stats.clone()));
     let mut writing = tokio::spawn(boxed({
@@ -88,10 +90,11 @@ pub async fn serve(shared: Arc<Shared>, session: Session<Hello>, source: Option<
     };
     let mut frames = Vec::new();
     let mut is_written = false;
+    let refuse = |header, failure: &Failure| conn.begin(header, shared.clock.now()).failed(failure);
     loop {
         let read = tokio::select! { // every arm is cancel-safe: next_batch keeps what it has read
             biased; // the read comes first because it is ready most often; whether the node is stopping is checked below
-            read = reader.next_batch(&mut frames) => read,
+            read = reader.next_batch(&mut frames, refuse) => read,
             () = shared.stop.cancelled() => break,
             () = shared.retired.cancelled() => break,
             () = validity.ended(), if validity.is_limited() => break,
@@ -309,7 +312,7 @@ impl Connection {
         if kind == WriteKind::Prepare {
             crash_at(Step::PrepareReceived);
         }
-        let deadline = self.batch_received_at + timeout_of(&frame).as_nanos() as u64;
+        let deadline = self.batch_received_at + frame.header.timeout().as_nanos() as u64;
         let waiter = Waiter::remote(reply.deferred(), deadline, frame.header.epoch);
         let job = WriteJob::new(kind, frame.head, frame.tail, waiter, self.batch_received_at);
         let owner = self.shared.owner_of(replica_view.shard);
@@ -404,7 +407,7 @@ impl Connection {
             Kind::ScanClosed => drop(tokio::spawn(boxed(scan::scan_closed(shared.clone(), frame, reply)))),
             Kind::Changes => {
                 let Some((request, reply)) = head_of(&frame, reply) else { return };
-                let (shard, timeout) = (frame.header.shard, timeout_of(&frame) / 2);
+                let (shard, timeout) = (frame.header.shard, frame.header.timeout() / 2);
                 let has_marks = frame.tail == WITH_EXPIRY_MARKS;
                 tokio::spawn(boxed(changes::changes(shared.clone(), shard, request, has_marks, timeout, reply)));
             }

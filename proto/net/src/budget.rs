@@ -24,7 +24,7 @@ pub const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// 2. A task that waits for more while it holds some uses `make_room`. The oldest such task gets the only
 ///    `Overdraft`, and waits only for charges that end without one. So these tasks cannot block each other.
 /// 3. Waiters are served in the order of their arrival. One that is dropped leaves the line at once, and a charge that
-///    is dropped is returned.
+///    is dropped is returned. A connection drops both as soon as its peer resets it.
 #[derive(Clone, Debug)]
 pub struct Budget(Arc<State>);
 

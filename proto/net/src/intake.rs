@@ -6,6 +6,7 @@
 
 use crate::budget::{Charge, FREE_BYTES, Overdraft, SILENCE_MAX};
 use crate::member;
+use crate::tls::ReadHalf;
 use shkv_proto::Frame;
 use std::io;
 use std::pin::pin;
@@ -69,24 +70,34 @@ impl Intake {
         self.turn = None;
     }
 
-    /// Waits until the connection may read more. Returns whether it has waited. Cancel-safe.
-    ///
-    /// It must hold no complete request that waits for its peer, because all others may then wait for this connection.
-    pub async fn make_room(&mut self) -> bool {
-        let is_incomplete = self.incomplete.amount() > 0;
-        let is_large = is_incomplete || self.passed_bytes > FREE_BYTES;
+    /// Returns whether the connection needs [`Intake::make_room`] before it reads more. Ends a turn that it does not need.
+    pub fn must_wait(&mut self) -> bool {
+        let is_large = self.incomplete.amount() > 0 || self.passed_bytes > FREE_BYTES;
         let needs_turn = is_large && self.is_scarce();
-        let must_wait = needs_turn && self.turn.is_none();
-        if must_wait {
-            self.turn = self.complete.budget().make_room().await;
-        }
-        if !needs_turn || !is_incomplete {
-            self.turn = None;
-        }
-        if is_large {
+        if is_large && !needs_turn {
             self.passed_bytes = 0;
         }
-        must_wait
+        if !needs_turn {
+            self.turn = None;
+        }
+        needs_turn && self.turn.is_none()
+    }
+
+    /// Waits until the connection may read more. Cancel-safe.
+    ///
+    /// It must hold no complete request that waits for its peer, because all others may then wait for this connection.
+    ///
+    /// # Errors
+    /// The peer has reset the connection.
+    pub async fn make_room(&mut self, peer: &ReadHalf) -> io::Result<()> {
+        let turn = tokio::select! { // both arms only wait
+            biased;
+            turn = self.complete.budget().make_room() => turn,
+            () = peer.until_reset() => return Err(io::ErrorKind::ConnectionReset.into()),
+        };
+        self.turn = turn.filter(|_| self.incomplete.amount() > 0);
+        self.passed_bytes = 0;
+        Ok(())
     }
 
     /// Lets the next connection read, although the request is incomplete.
@@ -111,7 +122,7 @@ impl Intake {
     ///
     /// # Errors
     /// Those of the read, or the peer has sent nothing for [`SILENCE_MAX`] while others wait for its turn.
-    pub async fn read(&self, read: impl Future<Output = io::Result<usize>>) -> io::Result<usize> {
+    pub async fn read<E: From<io::Error>>(&self, read: impl Future<Output = Result<usize, E>>) -> Result<usize, E> {
         let mut read = pin!(read);
         while self.has_turn() {
             if let Ok(result) = tokio::time::timeout(SILENCE_MAX, read.as_mut()).await {
@@ -119,7 +130,7 @@ impl Intake {
             }
             if self.complete.budget().has_waiters() {
                 let text = "the client has paused within a large request while others wait for memory";
-                return Err(io::Error::new(io::ErrorKind::TimedOut, text));
+                return Err(io::Error::new(io::ErrorKind::TimedOut, text).into());
             }
         }
         read.await

@@ -25,6 +25,7 @@ pub mod outbox;
 mod peer_silence;
 pub mod platform;
 pub mod pool;
+pub mod request_reader;
 pub mod response_budget;
 pub mod session;
 pub mod shared_encodings;

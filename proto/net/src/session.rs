@@ -5,7 +5,6 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock: limits how long a frame may stay incomplete")]
 
 use crate::access::{CREDENTIALS_REQUIRED, Credentials, Keyring, Proof, TokenInUse, Validity};
-use crate::intake::{Held, Intake};
 use crate::platform::net::{self, TcpStream};
 use crate::tls::{self, ReadHalf, Stream, WriteHalf};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -82,20 +81,18 @@ impl SessionError {
 /// Reads frames from a stream, in batches of all that are available.
 #[derive(Debug)]
 pub struct FrameReader<R> {
-    stream: R,
-    buffer: BytesMut,
+    pub(crate) stream: R,
+    pub(crate) buffer: BytesMut,
     bytes_max: usize,
     partial_time_max: Duration,
     /// Time since which the current frame is incomplete. It is stored here so that neither a peer that sends single bytes nor a caller that
     /// cancels and retries can extend the timeout.
-    partial_since: Option<Instant>,
+    pub(crate) partial_since: Option<Instant>,
     /// The flag of [`FrameReader::report_large_reads`].
     large_reads: Option<Arc<AtomicBool>>,
     /// Whether [`LARGE_PACKET_BYTES`] have ever been in the buffer.
     has_read_large: bool,
     bytes_since_yield: usize,
-    /// Set if the frames count towards the memory for requests.
-    intake: Option<Intake>,
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
@@ -110,7 +107,6 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             large_reads: None,
             has_read_large: false,
             bytes_since_yield: 0,
-            intake: None,
         }
     }
 
@@ -127,11 +123,6 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         self.large_reads = Some(flag);
     }
 
-    /// Counts large frames towards the member's [memory for requests](crate::intake), for as long as their heads exist.
-    pub fn count_as_requests(&mut self) {
-        self.intake = Some(Intake::default());
-    }
-
     /// Raises the frame limit to [`FRAME_BYTES_MAX`].
     pub fn handshake_done(&mut self) {
         self.bytes_max = FRAME_BYTES_MAX;
@@ -144,65 +135,67 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// [`SessionError`]; the connection cannot be used any more.
     pub async fn next_batch(&mut self, frames: &mut Vec<Frame>) -> Result<bool, SessionError> {
         loop {
-            let buffered = self.buffer.len();
-            while let Some(mut frame) = Frame::decode(&mut self.buffer, self.bytes_max)? {
-                if let Some(intake) = &mut self.intake {
-                    intake.pass_to(&mut frame);
-                }
-                frames.push(frame);
-                self.partial_since = None;
-            }
-            if buffered > READ_AHEAD_BYTES_MAX && !frames.is_empty() {
-                self.buffer = BytesMut::from(&self.buffer[..]); // an idle connection must not keep the memory of a large frame
-            }
-            if let Some(intake) = &mut self.intake {
-                intake.hold(Held { incomplete_bytes: self.buffer.len(), complete_bytes: 0 });
-            }
+            self.decode(frames)?;
             if !frames.is_empty() {
                 return Ok(true);
             }
-            // tokio lets a task read 128 times in a row, however large the reads are. Heartbeats would wait for that.
-            if self.bytes_since_yield >= YIELD_BYTES {
-                self.bytes_since_yield = 0;
-                tokio::task::yield_now().await;
-            }
-            if let Some(intake) = &mut self.intake
-                && intake.make_room().await
-            {
-                self.partial_since = None; // the wait was not the peer's fault
-            }
-            let announced = peek_length(&self.buffer, self.bytes_max)?.map_or(0, |length| 4 + length);
-            let missing = announced.saturating_sub(self.buffer.len());
-            if self.buffer.capacity() - self.buffer.len() < missing.clamp(READ_SPARE_BYTES_MIN, READ_AHEAD_BYTES_MAX) {
-                self.buffer.reserve(missing.clamp(READ_BYTES, READ_AHEAD_BYTES_MAX));
-            }
-            let read = if self.buffer.is_empty() {
-                self.stream.read_buf(&mut self.buffer).await?
-            } else {
-                let time_max = self.partial_time_max + Duration::from_secs((announced / BYTES_PER_SEC_MIN) as u64);
-                let since = *self.partial_since.get_or_insert_with(Instant::now);
-                let read = async {
-                    let Some(intake) = &self.intake else { return self.stream.read_buf(&mut self.buffer).await };
-                    intake.read(self.stream.read_buf(&mut (&mut self.buffer).limit(intake.read_bytes_max()))).await
-                };
-                tokio::time::timeout_at(since + time_max, read)
-                    .await
-                    .map_err(|_| SessionError::Slow("an incomplete frame", time_max))??
-            };
-            self.bytes_since_yield += read;
-            if let Some(flag) = &self.large_reads {
-                self.has_read_large |= self.buffer.len() >= LARGE_PACKET_BYTES;
-                flag.fetch_or(self.has_read_large, Ordering::Relaxed);
-            }
-            if read == 0 {
-                return match self.buffer.len() {
-                    0 => Ok(false),
-                    received => {
-                        Err(SessionError::Protocol(format!("the connection ended {received} bytes into a frame")))
-                    }
-                };
+            if self.read(usize::MAX).await? == 0 {
+                return Ok(false);
             }
         }
+    }
+
+    /// Moves the complete frames from the buffer to `frames`.
+    pub(crate) fn decode(&mut self, frames: &mut Vec<Frame>) -> Result<(), FrameError> {
+        let buffered = self.buffer.len();
+        while let Some(frame) = Frame::decode(&mut self.buffer, self.bytes_max)? {
+            frames.push(frame);
+            self.partial_since = None;
+        }
+        if buffered > READ_AHEAD_BYTES_MAX && !frames.is_empty() {
+            self.buffer = BytesMut::from(&self.buffer[..]); // an idle connection must not keep the memory of a large frame
+        }
+        Ok(())
+    }
+
+    /// Returns the bytes that the frame in the buffer lacks; 0 before its length has arrived.
+    pub(crate) fn missing_bytes(&self) -> Result<usize, FrameError> {
+        Ok(peek_length(&self.buffer, self.bytes_max)?.map_or(0, |length| 4 + length - self.buffer.len()))
+    }
+
+    /// Appends up to `bytes_max` bytes to a buffer without a complete frame. Returns their number, which is 0 at the end
+    /// of the stream. Cancel-safe.
+    pub(crate) async fn read(&mut self, bytes_max: usize) -> Result<usize, SessionError> {
+        // tokio lets a task read 128 times in a row, however large the reads are. Heartbeats would wait for that.
+        if self.bytes_since_yield >= YIELD_BYTES {
+            self.bytes_since_yield = 0;
+            tokio::task::yield_now().await;
+        }
+        let received = self.buffer.len();
+        let missing = self.missing_bytes()?;
+        if self.buffer.capacity() - received < missing.clamp(READ_SPARE_BYTES_MIN, READ_AHEAD_BYTES_MAX) {
+            self.buffer.reserve(missing.clamp(READ_BYTES, READ_AHEAD_BYTES_MAX));
+        }
+        let mut room = (&mut self.buffer).limit(bytes_max);
+        let read = if received == 0 {
+            self.stream.read_buf(&mut room).await?
+        } else {
+            let time_max =
+                self.partial_time_max + Duration::from_secs(((received + missing) / BYTES_PER_SEC_MIN) as u64);
+            let since = *self.partial_since.get_or_insert_with(Instant::now);
+            tokio::time::timeout_at(since + time_max, self.stream.read_buf(&mut room))
+                .await
+                .map_err(|_| SessionError::Slow("an incomplete frame", time_max))??
+        };
+        self.bytes_since_yield += read;
+        if let Some(flag) = &self.large_reads {
+            self.has_read_large |= self.buffer.len() >= LARGE_PACKET_BYTES;
+            flag.fetch_or(self.has_read_large, Ordering::Relaxed);
+        }
+        if read == 0 && received > 0 {
+            return Err(SessionError::Protocol(format!("the connection ended {received} bytes into a frame")));
+        }
+        Ok(read)
     }
 
     /// Returns how many bytes of an incomplete frame have arrived.

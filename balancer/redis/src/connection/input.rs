@@ -55,7 +55,7 @@ impl Stage {
 /// The read half of a connection, and the bytes that were read ahead.
 #[derive(Debug)]
 pub(super) struct Input {
-    half: ReadHalf,
+    pub(super) half: ReadHalf,
     /// The last chunk needs no charge.
     ahead: VecDeque<(BytesMut, Option<Charge>)>,
     /// Cancelled when the connection must [close](super::closing).

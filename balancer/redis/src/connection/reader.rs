@@ -231,18 +231,18 @@ impl Reader {
             let halt = self.connection.close.halt.clone();
             Box::pin(halt.run_until_cancelled(self.make_room(input, buffer, parser)))
                 .await
-                .ok_or_else(closing::halted)?;
+                .ok_or_else(closing::halted)??;
         }
         self.intake.read(input.read_at_most(self.intake.read_bytes_max(), buffer)).await
     }
 
     /// Waits until the earlier commands are answered, and then for memory. They may wait for this client to read, so
     /// they must not be pending while others wait for this connection.
-    async fn make_room(&mut self, input: &mut Input, buffer: &BytesMut, parser: &Parser) {
+    async fn make_room(&mut self, input: &mut Input, buffer: &BytesMut, parser: &Parser) -> io::Result<()> {
         self.connection.reading_ahead(input, pin!(self.connection.wait_until_answered())).await;
         self.started_bytes = 0;
         self.hold(buffer, parser);
-        self.intake.make_room().await;
+        if self.intake.must_wait() { self.intake.make_room(&input.half).await } else { Ok(()) }
     }
 
     /// Executes a blocking command, and reads ahead while it waits, to notice when the client disconnects. Returns false if the

@@ -150,6 +150,16 @@ pub(crate) fn peer_state(half: &OwnedWriteHalf) -> PeerState {
     }
 }
 
+/// Waits until the peer resets a connection. Cancel-safe.
+pub(crate) async fn until_reset(half: &OwnedReadHalf) {
+    #[cfg(debug_assertions)]
+    let half = match half {
+        OwnedReadHalf::Real(half) => half,
+        OwnedReadHalf::Sim(half) => return std::future::poll_fn(|context| half.poll_reset(context)).await,
+    };
+    let _ = half.ready(Interest::ERROR).await; // fails only if the runtime shuts down
+}
+
 /// Makes the progress of a slow reader visible. Linux otherwise reports a socket as writable only after a third of its
 /// buffer, which grows to megabytes, has been sent.
 pub fn limit_unsent_bytes(stream: &TcpStream) {

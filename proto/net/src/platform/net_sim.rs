@@ -644,6 +644,18 @@ pub struct SimRead(Half);
 #[derive(Debug)]
 pub struct SimWrite(Half);
 
+impl SimRead {
+    pub(super) fn poll_reset(&self, cx: &Context<'_>) -> Poll<()> {
+        match self.0.net.state.lock().conns.get_mut(&self.0.conn).map(|conn| &mut conn.ends[self.0.side]) {
+            None | Some(End { reset: true, .. }) => Poll::Ready(()),
+            Some(end) => {
+                end.reader = Some(cx.waker().clone());
+                Poll::Pending
+            }
+        }
+    }
+}
+
 impl SimWrite {
     pub(super) fn peer_state(&self) -> PeerState {
         match self.0.net.state.lock().conns.get(&self.0.conn).map(|conn| &conn.ends[self.0.side]) {

@@ -194,6 +194,14 @@ pub enum ReadHalf {
     Tls(Reader),
 }
 
+impl ReadHalf {
+    /// Waits until the peer resets the connection, also while its bytes are unread. Cancel-safe.
+    pub(crate) async fn until_reset(&self) {
+        let (Self::Plain(_, half) | Self::Tls(Reader { half, .. })) = self;
+        crate::platform::net::until_reset(half).await;
+    }
+}
+
 /// Write half of a connection.
 #[derive(Debug)]
 pub enum WriteHalf {

@@ -12,7 +12,7 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use rand::RngExt;
 use serde_json::json;
-use shkv_client::Error;
+use shkv_client::{ClientConfig, Error};
 use shkv_net::member::Scale;
 use shkv_net::platform::{self, net};
 use shkv_proto::limits::VALUE_BYTES_MAX;
@@ -38,6 +38,13 @@ pub const STARVED_MEMBER: Scenario = Scenario {
 pub const WRITES_BESIDE_UPLOADS: Scenario = Scenario {
     name: "writes-beside-uploads",
     run: |seed, bug| run_directed(SWAPS_FROM + seed % (1 << 32), bug, configure, write_beside_uploads),
+};
+
+/// An upload that hardly advances has the turn. A native upload behind it is refused in time, and its connection is
+/// served afterwards. A Redis upload behind it ends with the reset of its connection.
+pub const WAITING_UPLOADS: Scenario = Scenario {
+    name: "waiting-uploads",
+    run: |seed, bug| run_directed(SWAPS_FROM + seed % (1 << 32), bug, configure, wait_behind_upload),
 };
 
 const HTTP_PORT: u16 = 8080;
@@ -300,6 +307,55 @@ fn starve(run: &mut Run) {
         tokio::try_join!(biased; trickle, waiting)?;
         if is_starved().await? { Err("memory: status stays starved".into()) } else { Ok(()) }
     });
+}
+
+fn wait_behind_upload(run: &mut Run) {
+    let ports = ports(run);
+    run.run_clients("uploads behind a slow one", async move {
+        let upload = redis_command(&["SET", "absent", &text(2 * LARGE_BYTES), "XX"]);
+        let config = ClientConfig { through_balancer: true, ..ClientConfig::default() };
+        let native = workload::connect_with(&ports.native, config).await;
+        native.put("small", "").await?;
+        let mut slow = connect(&ports.redis).await;
+        slow.write_all(&upload.as_bytes()[..LARGE_BYTES]).await?;
+        let trickle = async {
+            loop {
+                sleep(Duration::from_millis(500)).await;
+                slow.write_all(b"v").await?;
+            }
+        };
+        let waiting = async {
+            sleep(Duration::from_secs(1)).await;
+            match native.put("absent", text(LARGE_BYTES)).if_present().await {
+                Err(Error::Unavailable { .. }) => {}
+                other => return Err(format!("memory: an upload that has waited ends with {other:?}").into()),
+            }
+            native.put("small", "").await?;
+            vanish_while_waiting(&ports.redis, &upload.as_bytes()[..LARGE_BYTES / 2]).await
+        };
+        tokio::select! { // the slow upload ends only with an error
+            biased;
+            result = waiting => result,
+            result = trickle => result,
+        }
+    });
+}
+
+/// Sends the start of a request as a subscriber, and closes. A message then causes a reset, which must end the wait.
+async fn vanish_while_waiting(addr: &str, start: &[u8]) -> ClientResult {
+    let mut gone = connect(addr).await;
+    execute(&mut gone, "CLIENT SETNAME gone".into()).await?;
+    execute(&mut gone, "SUBSCRIBE news".into()).await?;
+    gone.write_all(start).await?;
+    sleep(Duration::from_secs(1)).await;
+    drop(gone);
+    let mut other = connect(addr).await;
+    execute(&mut other, "PUBLISH news 1".into()).await?;
+    sleep(Duration::from_secs(1)).await;
+    match execute(&mut other, "CLIENT LIST".into()).await? {
+        clients if clients.contains("name=gone") => Err("memory: a connection waits after its reset".into()),
+        _ => Ok(()),
+    }
 }
 
 fn write_beside_uploads(run: &mut Run) {

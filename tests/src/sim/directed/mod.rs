@@ -70,7 +70,7 @@ pub use leaders::{
     COMMAND_IN_FAILOVER, DISCONNECTED_LEADER, FAILED_TRANSFER, FROZEN_LEADER, RESTARTED_VOTERS, SLOW_READS, TRANSFERS,
 };
 pub use members::{LOST_SUBSCRIBERS, MEMBERS};
-pub use memory::{STARVED_MEMBER, TINY_POOLS, WRITES_BESIDE_UPLOADS};
+pub use memory::{STARVED_MEMBER, TINY_POOLS, WAITING_UPLOADS, WRITES_BESIDE_UPLOADS};
 pub use moments::{HISTORY, MOMENTS};
 pub use names::{DROP_IN_PARTITION, DROPS, SWAP_BEFORE_RESTORE};
 pub use orderly_stop::ORDERLY_STOP;
@@ -95,7 +95,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 95] = [
+pub const ALL: [Scenario; 96] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -147,6 +147,7 @@ pub const ALL: [Scenario; 95] = [
     BURST,
     TINY_POOLS,
     WRITES_BESIDE_UPLOADS,
+    WAITING_UPLOADS,
     EARLY_COMMANDS,
     STARVED_MEMBER,
     THROTTLED_WRITES,
