@@ -10,6 +10,7 @@ use crate::load_history::SAMPLE_EVERY;
 use crate::system::SystemError;
 use crate::system_rows::SystemState;
 use crate::{dispatch, problems, status, system};
+use shkv_net::direct::DirectReads;
 use shkv_net::directory::SharedDirectory;
 use shkv_net::link::done_or_failure;
 use shkv_net::local::{
@@ -23,7 +24,7 @@ use shkv_proto::route::Routes;
 use shkv_proto::tail::AdminTail;
 use shkv_proto::{Epoch, Frame, Header, KeyspaceId, Kind, Map, NodeId, ShardId};
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use tokio::time::Instant;
 
 /// A balancer, for the front ends in its process.
@@ -93,6 +94,14 @@ impl LocalBalancer for Local {
             ..Request::new(frame, received, deadline, link_index)
         };
         dispatch::start(cluster, &cluster.routes(), &cluster.pool.nodes(), request, self.stage, completion);
+    }
+
+    fn own_leader(&self, shard: ShardId) -> Option<Weak<dyn DirectReads>> {
+        self.cluster.pool.get(self.cluster.routes().leader(shard)?)?.link(0).own_node()
+    }
+
+    fn count_gets(&self, count: u64) {
+        self.cluster.metrics.count_all(Kind::Get, None, count);
     }
 
     fn catch_up(&self, deadline: Instant) -> LocalCall<'_, ()> {

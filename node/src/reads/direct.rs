@@ -1,14 +1,16 @@
 //! Answers the reads of a balancer in this process on the caller's thread. They take the same steps as in a session,
 //! up to the first one that fails or waits.
 
-use super::{GetAttempt, get_at_once, get_many, validate};
+use super::{GetAttempt, GetResponse, get_at_once, get_many, validate};
 use crate::optimisation::Optimisation;
 use crate::shared::Shared;
+#[cfg(debug_assertions)]
+use crate::testing::faults::{Bug, planted};
 use bytes::Bytes;
 use serde::Serialize;
-use shkv_net::direct::DirectReads;
-use shkv_proto::message::{GetMany, Role};
-use shkv_proto::{Frame, Kind, ShardId, codec};
+use shkv_net::direct::{DirectReads, RowAddress};
+use shkv_proto::message::{Consistency, Get, GetMany, GetWithExpiryDone, Role};
+use shkv_proto::{Frame, Header, Kind, ShardId, codec};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -30,6 +32,22 @@ pub struct OwnReads {
 impl OwnReads {
     pub fn new(shared: Arc<Shared>) -> Self {
         Self { shared, pace: Pace::default() }
+    }
+
+    fn serves(&self, shard: ShardId) -> bool {
+        // Without leases a read would be repeated. The balancers' own reads are rare.
+        Optimisation::DirectReads.is_on()
+            && self.shared.read_mode.allows_leases()
+            && shard != ShardId::SYSTEM
+            && !self.shared.stop.is_cancelled()
+            && !self.shared.retired.is_cancelled()
+    }
+
+    fn record(&self, header: &Header, latency_ns: u64, count: u32) {
+        self.shared.count_client_frames(1);
+        self.shared.request_stats.record(header.kind, header.shard, 0, latency_ns, count.into());
+        #[cfg(debug_assertions)]
+        self.shared.direct_reads.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -55,22 +73,21 @@ impl Pace {
 impl DirectReads for OwnReads {
     fn try_read(&self, request: &Frame) -> Option<Frame> {
         let (shared, header) = (&*self.shared, request.header);
-        // Without leases a read would be repeated. The balancers' own reads are rare.
-        if !Optimisation::DirectReads.is_on() || !shared.read_mode.allows_leases() || header.shard == ShardId::SYSTEM {
+        if !self.serves(header.shard) {
             return None;
         }
         header.kind.check_sender(Role::Balancer).ok()?;
-        if shared.stop.is_cancelled() || shared.retired.is_cancelled() {
-            return None;
-        }
         let received_ns = shared.clock.now();
         let mut count = 1;
         let mut values = Vec::new();
         let response = match header.kind {
-            Kind::Get | Kind::GetWithExpiry => match get_at_once(shared, request, &mut values).ok()? {
-                GetAttempt::Done(done, large) => response(request, &done, large.unwrap_or_else(|| values.into())),
-                GetAttempt::OfSnapshot(_) | GetAttempt::Delayed(..) => None,
-            },
+            Kind::Get | Kind::GetWithExpiry => {
+                let head = codec::decode_borrowed(&request.head).ok()?;
+                match get_at_once(shared, &header, &head, &mut values).ok()? {
+                    GetAttempt::Done(done, large) => response(request, &done, large.unwrap_or_else(|| values.into())),
+                    GetAttempt::OfSnapshot(_) | GetAttempt::Delayed(..) => None,
+                }
+            }
             Kind::GetMany if self.pace.admits(key_count(request)?, received_ns) => {
                 let done = get_many::read(shared, request, &mut count, &mut values).ok()?;
                 (!get_many::is_worth_loading(shared, request, &done)).then(|| response(request, &done, values))?
@@ -81,12 +98,31 @@ impl DirectReads for OwnReads {
             }
             _ => None, // left to the node's threads
         }?;
-        shared.count_client_frames(1);
-        let latency_ns = shared.clock.now().saturating_sub(received_ns);
-        shared.request_stats.record(header.kind, header.shard, 0, latency_ns, count.into());
-        #[cfg(debug_assertions)]
-        shared.direct_reads.fetch_add(1, Ordering::Relaxed);
+        self.record(&header, shared.clock.now().saturating_sub(received_ns), count);
         Some(response)
+    }
+
+    fn try_get(
+        &self,
+        RowAddress { keyspace, key, shard, epoch }: RowAddress<'_>,
+    ) -> Option<(GetWithExpiryDone, Bytes)> {
+        if !self.serves(shard) {
+            return None;
+        }
+        let header = Header { shard, epoch, ..Header::new(Kind::GetWithExpiry) };
+        let consistency = Consistency::Linearizable;
+        #[cfg(debug_assertions)]
+        let consistency = if planted(Bug::OwnRowWithoutLease) { Consistency::Eventual } else { consistency };
+        let mut small_value = Vec::new();
+        let attempt = get_at_once(&self.shared, &header, &Get { keyspace, key, consistency }, &mut small_value).ok()?;
+        let GetAttempt::Done(GetResponse::WithExpiry(done), large_value) = attempt else { return None };
+        self.record(&header, 0, 1); // it has taken less than the microsecond in which latencies are counted
+        Some((done, large_value.unwrap_or_else(|| small_value.into())))
+    }
+
+    fn is_unlocked(&self, address: RowAddress<'_>) -> bool {
+        let replica_view = self.shared.replica_view(address.shard);
+        replica_view.is_some_and(|it| it.view.read().state.locks.holder(address.key).is_none())
     }
 }
 

@@ -46,7 +46,7 @@ use shkv_net::task::boxed;
 use shkv_proto::codec;
 use shkv_proto::keys;
 use shkv_proto::message::{Consistency, Failure, Get, GetDone, GetWithExpiryDone, NEVER};
-use shkv_proto::{Epoch, Frame, Kind, SnapshotId};
+use shkv_proto::{Epoch, Frame, Header, Kind, SnapshotId};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -96,20 +96,25 @@ enum GetAttempt {
     /// It reads the rows of this snapshot.
     OfSnapshot(SnapshotId),
     /// It has to wait for the key.
-    Delayed(Arc<ReplicaView>, Bytes, GetOptions),
+    Delayed(Arc<ReplicaView>, GetOptions),
 }
 
 /// Handles a [`Get`], with or without the expiry time. Replies at once if it can; otherwise a separate task replies.
 /// `small_value` is a scratch buffer.
 pub fn get(shared: &Arc<Shared>, frame: &Frame, reply: Reply, small_value: &mut Vec<u8>) {
-    match get_at_once(shared, frame, small_value) {
+    let head: Get<'_> = match codec::decode_borrowed(&frame.head) {
+        Ok(head) => head,
+        Err(error) => return reply.failed(&Failure::malformed(&error)),
+    };
+    match get_at_once(shared, &frame.header, &head, small_value) {
         Err(failure) => reply.failed(&failure),
         Ok(GetAttempt::Done(done, Some(value))) => reply.rows(&done, value),
         Ok(GetAttempt::Done(done, None)) => reply.done_copied(&done, small_value),
         Ok(GetAttempt::OfSnapshot(id)) => {
             drop(tokio::spawn(boxed(past::get(shared.clone(), frame.clone(), id, reply))));
         }
-        Ok(GetAttempt::Delayed(replica_view, key, options)) => {
+        Ok(GetAttempt::Delayed(replica_view, options)) => {
+            let key = frame.head.slice_ref(head.key);
             tokio::spawn(boxed(get_slow(shared.clone(), replica_view, key, options, deadline_of(frame), reply)));
         }
     }
@@ -117,20 +122,20 @@ pub fn get(shared: &Arc<Shared>, frame: &Frame, reply: Reply, small_value: &mut 
 
 /// Reads the row of a [`Get`] if that causes no delay, the lease is valid and the key is not locked.
 #[inline]
-fn get_at_once(shared: &Shared, frame: &Frame, small_value: &mut Vec<u8>) -> Result<GetAttempt, Failure> {
-    let head: Get<'_> = codec::decode_borrowed(&frame.head).map_err(|error| Failure::malformed(&error))?;
+fn get_at_once(
+    shared: &Shared,
+    header: &Header,
+    head: &Get<'_>,
+    small_value: &mut Vec<u8>,
+) -> Result<GetAttempt, Failure> {
     if let Consistency::Snapshot { id } = head.consistency {
         return Ok(GetAttempt::OfSnapshot(id));
     }
     let epoch = shared.epoch();
-    let replica_view = shared.replica_view(frame.header.shard).ok_or(Failure::WrongShard { epoch })?;
+    let replica_view = shared.replica_view(header.shard).ok_or(Failure::WrongShard { epoch })?;
     replica_view.check_owns_key(head.keyspace, head.key, epoch)?;
     let consistency = head.consistency;
-    let options = GetOptions {
-        consistency,
-        with_expiry: frame.header.kind == Kind::GetWithExpiry,
-        routed_by: frame.header.epoch,
-    };
+    let options = GetOptions { consistency, with_expiry: header.kind == Kind::GetWithExpiry, routed_by: header.epoch };
     if consistency != Consistency::Linearizable {
         replica_view.check_stale_reads()?;
     }
@@ -155,7 +160,7 @@ fn get_at_once(shared: &Shared, frame: &Frame, small_value: &mut Vec<u8>) -> Res
             let done = options.response(&replica_view, &lookup, row);
             Ok(GetAttempt::Done(done, lookup.found.and_then(|(.., large_value)| large_value)))
         }
-        Some(_) | None => Ok(GetAttempt::Delayed(replica_view, frame.head.slice_ref(head.key), options)),
+        Some(_) | None => Ok(GetAttempt::Delayed(replica_view, options)),
     }
 }
 

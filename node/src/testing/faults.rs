@@ -427,6 +427,8 @@ pub enum Bug {
     RemovalsIgnored = 474,
     /// A transaction that may wait prepares all its shards at once.
     WaitsInAnyOrder = 475,
+    /// A balancer evaluates Redis commands on the rows of its own node, without the lease.
+    OwnRowWithoutLease = 476,
     /// A drop is acknowledged while nodes still serve the keyspace.
     DropNotClosed = platform::FAULT_DROP_NOT_CLOSED,
     /// A copy counts as complete if it lacks few log entries, however old they are.
@@ -442,7 +444,7 @@ impl Bug {
     pub const OF_BLOCKS: [Self; 3] = [Self::StepSkipsRun, Self::TombstoneDroppedEarly, Self::FilterLacksKey];
 
     /// All bugs.
-    pub const ALL: [Self; 126] = [
+    pub const ALL: [Self; 127] = [
         Self::StepSkipsRun,
         Self::TombstoneDroppedEarly,
         Self::FilterLacksKey,
@@ -546,6 +548,7 @@ impl Bug {
         Self::ChargeKept,
         Self::RepliesOvertake,
         Self::RevisionIgnoresLocks,
+        Self::OwnRowWithoutLease,
         Self::DropNotClosed,
         Self::EmptyingEndsSnapshots,
         Self::EmptyingNotReported,

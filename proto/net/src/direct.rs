@@ -3,8 +3,10 @@
 //! The [link](crate::link) still has its connection. It is authenticated as usual, and carries all requests that the
 //! node cannot answer at once. Such a read may overtake earlier requests of its link, as it may inside of the node.
 
+use bytes::Bytes;
 use parking_lot::Mutex;
-use shkv_proto::{Frame, NodeId};
+use shkv_proto::message::GetWithExpiryDone;
+use shkv_proto::{Epoch, Frame, KeyspaceId, NodeId, ShardId};
 use std::sync::Weak;
 
 /// The nodes of this process.
@@ -15,6 +17,25 @@ pub trait DirectReads: Send + Sync {
     /// Returns the successful response to a read. Returns `None`, without any effect, if the request is not a read,
     /// fails or has to wait; it must be sent over the connection then.
     fn try_read(&self, request: &Frame) -> Option<Frame>;
+
+    /// Like [`DirectReads::try_read`], for a linearizable get with the expiry time, and without frames.
+    fn try_get(&self, address: RowAddress<'_>) -> Option<(GetWithExpiryDone, Bytes)>;
+
+    /// Returns whether a write of the row would not have to wait for a transaction now.
+    fn is_unlocked(&self, address: RowAddress<'_>) -> bool;
+}
+
+/// A key, and its shard in one version of the map.
+#[derive(Clone, Copy, Debug)]
+pub struct RowAddress<'a> {
+    /// The keyspace.
+    pub keyspace: KeyspaceId,
+    /// The key.
+    pub key: &'a [u8],
+    /// The shard.
+    pub shard: ShardId,
+    /// The version of the map.
+    pub epoch: Epoch,
 }
 
 /// The nodes of a process, which may be simulated.

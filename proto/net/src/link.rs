@@ -221,6 +221,15 @@ impl Link {
         }
     }
 
+    /// Returns the reads of the peer, while the connection is up, if that is a node in this process.
+    #[must_use]
+    pub fn own_node(&self) -> Option<Weak<dyn DirectReads>> {
+        match &self.shared.state.lock().phase {
+            Phase::Up { own_node, .. } => own_node.clone(),
+            Phase::Connecting | Phase::Down { .. } => None,
+        }
+    }
+
     /// Returns whether the connection is up.
     #[must_use]
     pub fn is_up(&self) -> bool {

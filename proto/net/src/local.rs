@@ -2,6 +2,7 @@
 //! requests through it instead of a socket.
 
 use crate::access::Keyring;
+use crate::direct::DirectReads;
 use crate::directory::SharedDirectory;
 use crate::flow_control::FlowControl;
 use crate::platform::notify::Subscription;
@@ -18,7 +19,7 @@ use shkv_proto::route::Routes;
 use shkv_proto::tail::AdminTail;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -48,6 +49,12 @@ pub trait LocalBalancer: std::fmt::Debug + Send + Sync {
     /// Routes a request for rows like one from a socket, with retries. Calls `on_response` exactly once, now or from another task, unless
     /// the process stops.
     fn send(&self, request: LocalRequest, on_response: OnResponse);
+
+    /// Returns the reads of a shard's cached leader, if that node is in this process.
+    fn own_leader(&self, shard: ShardId) -> Option<Weak<dyn DirectReads>>;
+
+    /// Counts successful gets from such a node in the metrics.
+    fn count_gets(&self, count: u64);
 
     /// Waits until the cached map includes all changes that were written before this call.
     fn catch_up(&self, deadline: Instant) -> LocalCall<'_, ()>;

@@ -4,9 +4,11 @@ use super::server::Server;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use shkv_proto::message::ListenerKind;
 use std::sync::Weak;
+use std::sync::atomic::Ordering;
 
 /// The reference is weak, because the server holds the balancer, which holds this.
 #[derive(Debug)]
@@ -17,6 +19,10 @@ impl Collector for ListenerMetrics {
         let Some(server) = self.0.upgrade() else { return Ok(()) };
         let clients = encoder.encode_descriptor("redis_clients", "Redis connections", None, MetricType::Gauge)?;
         ConstGauge::new(server.clients.count() as i64).encode(clients)?;
+
+        let help = "Evaluations of Redis scripts, including repeated ones";
+        let runs = encoder.encode_descriptor("redis_script_evaluations", help, None, MetricType::Counter)?;
+        ConstCounter::new(server.executor.script_runs.load(Ordering::Relaxed)).encode(runs)?;
 
         let help = "1 for the master that Sentinel names";
         let mut master = encoder.encode_descriptor("redis_master", help, None, MetricType::Gauge)?;

@@ -3,6 +3,7 @@
 mod isolation;
 mod prefetch;
 mod read_limit;
+mod reads;
 
 use super::Executor;
 use super::deadline::Deadline;
@@ -16,19 +17,17 @@ use crate::commands::command::Command;
 use crate::commands::evaluate::{as_timed_put, needs_row, to_expiry};
 use crate::resp::reply::Reply;
 use crate::storage::capacity::{ROW_STATE_BYTES, time_for_size};
-use crate::storage::encoding::CollectionType;
-use crate::storage::loader::Needed;
 use crate::storage::names::{self, Resolved};
+use crate::storage::own_rows::OwnRows;
 use crate::storage::rows::{Row, RowSet, RowState};
-use crate::storage::tree::page::page_key;
-use crate::storage::tree::{PAGE_BYTES, Page};
 use bytes::Bytes;
 use isolation::Isolation;
 pub(super) use isolation::OPTIMISTIC_ROUNDS;
 use read_limit::ReadSizes;
+pub(super) use reads::Loaded;
 use shkv_client::Check;
 use shkv_client::collections::hidden::is_page_row;
-use shkv_client::connection::{Op, RequestOptions, RowRead};
+use shkv_client::connection::{Op, RequestOptions};
 use shkv_net::distance::PeerTime;
 use shkv_net::{agreed_time, platform};
 use shkv_proto::access::Caller;
@@ -36,6 +35,7 @@ use shkv_proto::limits::{BATCH_BYTES_MAX, CHANGE_OPS_MAX};
 use shkv_proto::message::{ChangeOp, Condition, ExpireIf, Failure, NEVER, RefusalCode};
 use shkv_proto::{KeyspaceId, Kind, patch};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -50,13 +50,6 @@ const PATCHED_BYTES_MAX: usize = BATCH_BYTES_MAX / 2;
 /// Maximum number of unused pages that a commit deletes. Further ones are deleted afterwards.
 const DELETED_PAGES_MAX: usize = 2_000;
 
-/// Whether the pages that were loaded belong to the rows that were read before.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Loaded {
-    Consistent,
-    Outdated,
-}
-
 /// A database, and the options of a round's requests to it.
 pub(super) struct Access<'a> {
     pub(super) executor: &'a Executor,
@@ -67,6 +60,10 @@ pub(super) struct Access<'a> {
     pub(super) resolved: Resolved,
     /// Requests with these options fail once the keyspace was swapped.
     options: RequestOptions,
+    /// The shards that have reported their time.
+    own_rows: Option<Arc<OwnRows>>,
+    /// Whether a read has needed a request.
+    pub(super) has_fetched: bool,
     read_bytes: usize,
     read_sizes: ReadSizes,
     pub(super) clocks: ShardClocks,
@@ -95,7 +92,9 @@ impl<'a> Access<'a> {
             deadline,
             database,
             options: resolved.guard(options),
+            own_rows: resolved.keyspace.map(|keyspace| Arc::new(OwnRows::new(resolved.routes.clone(), keyspace))),
             resolved,
+            has_fetched: false,
             read_bytes: 0,
             read_sizes: ReadSizes::default(),
             clocks: ShardClocks::default(),
@@ -264,159 +263,6 @@ impl<'a> Access<'a> {
             options.resolved_at = None; // the other parts belong to the same keyspace, even if it is swapped now
         }
         Ok(removed)
-    }
-
-    /// Reads rows and counts their size. Unless `reads_atomically` is set, the rows may be read at different times.
-    async fn read_each(&mut self, keys: &[Bytes], options: RequestOptions) -> Result<Vec<Option<RowRead>>, Failure> {
-        let mut reads: Vec<Option<RowRead>> = keys.iter().map(|_| None).collect();
-        let Some(keyspace) = self.resolved.keyspace.filter(|_| !keys.is_empty()) else { return Ok(reads) };
-        let is_atomic = std::mem::take(&mut self.reads_atomically);
-        let store = &self.executor.store;
-        let mut on_row = |index: usize, read: RowRead| {
-            let value_bytes = |read: &RowRead| read.row.as_ref().map_or(0, |row| row.value.len());
-            self.read_bytes = self.read_bytes + value_bytes(&read) - reads[index].as_ref().map_or(0, value_bytes);
-            if is_page_row(&keys[index]) {
-                self.read_sizes.fetched_pages += value_bytes(&read);
-            }
-            self.check_read_bytes()?;
-            self.memory.cover(self.read_bytes)?;
-            reads[index] = Some(read);
-            Ok(())
-        };
-        if is_atomic {
-            store.get_many_atomic(keyspace, keys, true, &options, &mut on_row).await?;
-        } else {
-            store.get_many(keyspace, keys, true, &options, &mut on_row).await?;
-        }
-        Ok(reads)
-    }
-
-    /// Executes a single MGET, which needs neither a set of rows nor a commit. Returns `None` for other requests.
-    pub(super) async fn read_strings(&mut self, requests: &[Request]) -> Result<Option<Committed>, Failure> {
-        let [Request { transaction, needs_footprint: false, .. }] = requests else { return Ok(None) };
-        let ([Command::GetMany { keys }], []) = (&transaction.commands[..], &transaction.watched[..]) else {
-            return Ok(None);
-        };
-        let string = |read: Option<RowRead>| Some(read?.row?.value).filter(|value| CollectionType::of(value).is_none());
-        let values = self
-            .read_each(keys, self.options.clone())
-            .await?
-            .into_iter()
-            .map(|read| string(read).map_or(Reply::Null, Reply::Bulk));
-        Ok(Some(Committed { replies: vec![Reply::Array(values.collect())], ..Committed::default() }))
-    }
-
-    /// Loads rows. The first read replaces the time of this balancer by that of the shards, by which rows expire.
-    async fn read(&mut self, keys: &[Bytes], rows: &mut RowSet) -> Result<(), Failure> {
-        self.memory.cover(self.read_bytes + (rows.states.len() + keys.len()) * ROW_STATE_BYTES)?;
-        self.allow_size(rows.states.len() + keys.len(), 0);
-        let began = platform::boot_time();
-        let reads = self.read_each(keys, self.options.clone()).await?;
-        let boot_times = began..platform::boot_time();
-        let local_ms = agreed_time::now_ms();
-        for (key, read) in keys.iter().zip(reads) {
-            if let Some(RowRead { now: now @ 1.., .. }) = read {
-                rows.now = if self.clocks.has_time() { rows.now.max(now) } else { now };
-                rows.local_ms = local_ms; // otherwise a slow read looks like a clock that is ahead
-                self.clocks.record(now, &boot_times);
-            }
-            let revision =
-                read.as_ref().filter(|read| read.row.is_none() || rows.footprint.is_some()).map(|read| read.revision);
-            rows.load(key.clone(), read.and_then(stored_row));
-            if let Some(revision) = revision {
-                rows.states.entry(key.clone()).and_modify(|state| state.revision = revision);
-            }
-        }
-        rows.loaded_bytes = self.read_bytes;
-        Ok(())
-    }
-
-    /// Loads the rows of `keys`, which are sorted, together with those that a script is likely to need and the caller may read.
-    pub(super) async fn read_with_likely(
-        &mut self,
-        keys: &[Bytes],
-        mut likely: Vec<Bytes>,
-        rows: &mut RowSet,
-    ) -> Result<(), Failure> {
-        let (caller, map) = (&self.options.caller, self.resolved.routes.map());
-        let may_read =
-            |key: &Bytes| self.resolved.keyspace.is_some_and(|id| caller.check_key(map, id, key, false).is_ok());
-        likely.retain(|key| keys.binary_search(key).is_err() && may_read(key));
-        if likely.is_empty() {
-            return self.read(keys, rows).await;
-        }
-        match self.read(&[keys, &likely].concat(), rows).await {
-            Err(Failure::Refusal { .. }) => {
-                self.read_bytes = 0;
-                return self.read(keys, rows).await;
-            }
-            result => result?,
-        }
-        let values = likely.iter().filter_map(|key| rows.states.get(key)?.before.as_ref());
-        self.read_sizes.likely_rows += values.map(|row| row.value.len()).sum::<usize>();
-        Ok(())
-    }
-
-    /// Reads what a running evaluation waits for. Does not answer if a page does not match its root.
-    pub(super) async fn load_needed(&mut self, needed: Needed) -> Result<(), Failure> {
-        // Sending fails only if the evaluation has panicked.
-        match needed {
-            Needed::Row(key, sender) => {
-                let read = self.read_each(&[key], self.options.clone()).await?.pop().flatten();
-                drop(sender.send(read.and_then(stored_row)));
-            }
-            Needed::Page(tree, version, sender) => {
-                let read = self.read_each(&[page_key(tree, version.number)], self.trusted()).await?.pop().flatten();
-                if let Some(page) = read.and_then(|read| Page::decode(read.row?.value, version)) {
-                    drop(sender.send(page));
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Loads the rows, pages and listings that an evaluation has missed.
-    pub(super) async fn load_missing(&mut self, rows: &mut RowSet) -> Result<Loaded, Failure> {
-        let missing = rows.states.iter().filter(|(_, state)| state.is_read && !state.is_loaded);
-        self.read(&missing.map(|(key, _)| key.clone()).collect::<Vec<_>>(), rows).await?;
-        if rows.listings.iter().any(|(_, listed)| listed.is_none()) {
-            Box::pin(self.load_listings(rows)).await?;
-        }
-        if rows.needs_subscribers && rows.subscribers.is_none() {
-            rows.subscribers = Some(Box::pin(self.executor.channels.subscribers(&self.options)).await?);
-        }
-        Box::pin(self.prefetch(rows)).await?;
-        let missing = rows.pages.take_missing();
-        let keys: Vec<Bytes> = missing.iter().map(|(version, tree)| page_key(*tree, version.number)).collect();
-        let mut loaded = Loaded::Consistent;
-        self.allow_size(rows.states.len(), keys.len() * PAGE_BYTES);
-        for (version, read) in missing.into_keys().zip(self.read_each(&keys, self.trusted()).await?) {
-            match read.and_then(|read| Page::decode(read.row?.value, version)) {
-                Some(page) => rows.pages.load(version, page),
-                None => loaded = Loaded::Outdated,
-            }
-        }
-        rows.loaded_bytes = self.read_bytes;
-        if loaded == Loaded::Outdated {
-            self.check_roots_changed(rows).await?;
-        }
-        Ok(loaded)
-    }
-
-    /// Fails if no row has changed since it was read. A page that does not match its root is then lost, and a retry would not help.
-    async fn check_roots_changed(&mut self, rows: &RowSet) -> Result<(), Failure> {
-        let (keys, versions): (Vec<Bytes>, Vec<Option<u64>>) = rows
-            .states
-            .iter()
-            .filter(|(_, state)| state.version.is_some())
-            .map(|(key, state)| (key.clone(), state.version))
-            .unzip();
-        let reads = self.read_each(&keys, self.options.clone()).await?;
-        if reads.into_iter().map(|read| Some(read?.row?.version)).eq(versions) {
-            let text = "a page of the collection is missing: its hidden rows were changed or copied incompletely; delete the key";
-            return Err(Failure::refusal(RefusalCode::NotFound, text));
-        }
-        Ok(())
     }
 
     /// Writes the changed rows and pages, if no row has changed since it was read. Returns the new version of the row that is written
@@ -592,11 +438,6 @@ fn keep_last_of_each_key(ops: &mut Vec<Op>) {
 #[expect(clippy::disallowed_methods, reason = "reads the clock: for deadlines")]
 fn request_deadline(deadline: Deadline, time_min: Duration) -> Instant {
     deadline.at().max(Instant::now() + time_min)
-}
-
-/// Returns a row that was read, with its version.
-fn stored_row(RowRead { row, expires, .. }: RowRead) -> Option<(u64, Row)> {
-    row.map(|row| (row.version, Row { value: row.value, expires: expires.unwrap_or(NEVER) }))
 }
 
 /// Returns whether a simulation has injected the fault that rows are written without checking their versions.

@@ -13,6 +13,7 @@ use crate::storage::rows::RowSet;
 use shkv_net::platform::worker::Worker;
 use shkv_proto::message::{Failure, RefusalCode};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -22,7 +23,8 @@ const REPLY_BYTES_MAX: usize = 64 << 20;
 const ROUND_REPLY_BYTES_MAX: usize = 4 << 20;
 /// Time of an evaluation from which a round takes no further transaction, so that the first ones need not wait for all others.
 const ROUND_TIME_MAX: Duration = Duration::from_millis(100);
-/// Bytes that an evaluation may process on a thread of the runtime. They take a few milliseconds.
+/// Bytes that a transaction may process on a thread of the runtime, and from which a round there takes no further one.
+/// They take a few milliseconds.
 const INLINE_BYTES_MAX: usize = 8 << 20;
 /// Number of commands for which a script in a transaction gets time.
 const SCRIPT_COMMANDS: usize = 15;
@@ -60,6 +62,7 @@ pub(super) async fn evaluate(
     let first_us = access.draw_time(rows.now, requests.len());
     let mut misses = 0_u32;
     loop {
+        access.lend_own_rows(rows);
         let pass = match rows.capacity {
             Capacity::Inline => {
                 let waited = access.executor.pacer.pace().await;
@@ -74,7 +77,8 @@ pub(super) async fn evaluate(
                     .await?
             }
         };
-        access.count_cached_pages(rows)?;
+        access.executor.script_runs.fetch_add(std::mem::take(&mut rows.script_runs), Ordering::Relaxed);
+        access.count_own_reads(rows)?;
         access.allow_size(rows.states.len(), pass.bytes);
         if pass.is_full {
             requests = &requests[..pass.outcomes.len()];
@@ -173,6 +177,7 @@ fn run<'a>(transactions: impl Iterator<Item = (&'a Transaction, u64)>, first_us:
         rows.begin_transaction(seed, time_us);
         let mut committed = Committed { replies: Vec::with_capacity(commands.len()), ..Committed::default() };
         let bytes_before = pass.bytes;
+        let processed_before = rows.processed();
         let scripts = commands.iter().filter(|command| matches!(command, Command::Script(_))).count();
         let time_for_commands = COMMAND_TIMEOUT.get() + time_for_size(commands.len() + scripts * SCRIPT_COMMANDS, 0);
         for command in commands {
@@ -189,7 +194,7 @@ fn run<'a>(transactions: impl Iterator<Item = (&'a Transaction, u64)>, first_us:
                 rows.abort = Some(format!("the replies and the new values are more than {REPLY_BYTES_MAX} bytes"));
             } else if pass.bytes > rows.capacity.memory_bytes() {
                 rows.needed_capacity = rows.capacity.next().unwrap_or(Capacity::Large);
-            } else if began.is_none() && rows.processed_bytes + rows.pages.accessed_bytes() > INLINE_BYTES_MAX {
+            } else if began.is_none() && rows.processed() - processed_before > INLINE_BYTES_MAX {
                 rows.needed_capacity = rows.needed_capacity.max(Capacity::Thread);
             }
             if rows.abort.is_some() || rows.needed_capacity > rows.capacity {
@@ -203,7 +208,9 @@ fn run<'a>(transactions: impl Iterator<Item = (&'a Transaction, u64)>, first_us:
         let end = Instant::now();
         committed.work = end - std::mem::replace(&mut previous_end, end);
         pass.outcomes.push(Some(committed));
-        pass.is_full = pass.bytes > ROUND_REPLY_BYTES_MAX || worked() + rows.simulated_time() > ROUND_TIME_MAX;
+        pass.is_full = pass.bytes > ROUND_REPLY_BYTES_MAX
+            || worked() + rows.simulated_time() > ROUND_TIME_MAX
+            || (began.is_none() && rows.processed() > INLINE_BYTES_MAX);
         if pass.is_full {
             break;
         }

@@ -19,6 +19,7 @@ use crate::commands::command::Command;
 use crate::commands::evaluate::{as_timed_put, needs_row};
 use crate::resp::reply::Reply;
 use crate::script::Digest;
+use crate::storage::capacity::Capacity;
 use crate::storage::encoding::CollectionType;
 use crate::storage::footprint::Footprint;
 use crate::storage::names::Resolved;
@@ -359,10 +360,11 @@ impl Group {
             keys.clear();
         }
         let script = first_script(requests);
-        let likely = script.map(|script| executor.used_keys.likely(database, script)).unwrap_or_default();
+        let likely = script.and_then(|script| executor.used_keys.likely(database, script));
+        let is_recorded = likely.is_some();
         // The likely keys may be the reason for a failure, although this call does not need them.
         let forget = |_: &Failure| script.into_iter().for_each(|it| executor.used_keys.record(database, it, [].iter()));
-        access.read_with_likely(&keys, likely, &mut rows).await.inspect_err(forget)?;
+        access.read_with_likely(&keys, likely.unwrap_or_default(), &mut rows).await.inspect_err(forget)?;
         for (index, Transaction { watched, .. }) in requests.iter().map(|request| &request.transaction).enumerate() {
             if watched.iter().any(|it| it.version.is_none()) && Box::pin(access.was_created(watched)).await? {
                 self.finish(index, Ok(None));
@@ -379,10 +381,14 @@ impl Group {
                 return Err(RoundError::Conflict);
             }
         };
-        if let Some(script) = script {
-            let undeclared =
-                rows.states.iter().filter(|(key, state)| state.is_read && keys.binary_search(key).is_err());
-            executor.used_keys.record(database, script, undeclared.map(|(key, _)| key));
+        match script {
+            Some(script) if access.has_fetched || rows.capacity > Capacity::Inline || rows.needs_subscribers => {
+                let undeclared =
+                    rows.states.iter().filter(|(key, state)| state.is_read && keys.binary_search(key).is_err());
+                executor.used_keys.record(database, script, undeclared.map(|(key, _)| key));
+            }
+            Some(script) if is_recorded => executor.used_keys.forget(database, script),
+            Some(_) | None => {}
         }
         let is_written = rows.states.values().any(|state| state.is_written);
         if is_reused && !is_written {

@@ -69,7 +69,7 @@ use shkv_net::flow_control::Pacer;
 use shkv_net::task::boxed;
 use shkv_proto::message::Failure;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::{Instant, timeout_at};
@@ -98,6 +98,8 @@ pub(crate) struct Executor {
     pub(crate) cursors: Cursors,
     /// Clients that block until an item arrives.
     pub(crate) waiters: Waiters,
+    /// Number of evaluations of scripts, including those that were discarded.
+    pub(crate) script_runs: AtomicU64,
     /// Paces evaluations. They do not share a queue with the commands that have yet to start.
     pacer: Pacer,
     awaited_keys: awaited_keys::AwaitedKeys,
@@ -122,6 +124,7 @@ impl Executor {
             store,
             cursors: Cursors::default(),
             waiters: Waiters::default(),
+            script_runs: AtomicU64::new(0),
             pacer: Pacer::default(),
             awaited_keys: awaited_keys::AwaitedKeys::default(),
             queues: Queues::default(),

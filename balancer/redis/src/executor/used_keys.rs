@@ -1,4 +1,5 @@
-//! The keys that scripts have used without declaring them. The next call reads them before its first evaluation. Pure.
+//! The scripts whose last call has needed a request or a thread, with the keys that they have used without declaring
+//! them. The next call reads these before its first evaluation. Pure.
 
 use crate::script::Digest;
 use bytes::Bytes;
@@ -28,11 +29,17 @@ fn bytes_of(keys: &[(Bytes, bool)]) -> usize {
 }
 
 impl UsedKeys {
-    /// Returns the keys that the next call of a script is likely to use.
-    pub(super) fn likely(&self, database: usize, script: Digest) -> Vec<Bytes> {
+    /// Returns the keys that the next call of a script is likely to use; `None` if the script is not recorded.
+    pub(super) fn likely(&self, database: usize, script: Digest) -> Option<Vec<Bytes>> {
         let table = self.0.lock();
-        let keys = table.scripts.get(&(database, script)).into_iter().flatten();
-        keys.filter(|(_, is_likely)| *is_likely).map(|(key, _)| key.clone()).collect()
+        let keys = table.scripts.get(&(database, script))?;
+        Some(keys.iter().filter(|(_, is_likely)| *is_likely).map(|(key, _)| key.clone()).collect())
+    }
+
+    /// Removes a script.
+    pub(super) fn forget(&self, database: usize, script: Digest) {
+        let table = &mut *self.0.lock();
+        table.bytes -= table.scripts.remove(&(database, script)).as_deref().map_or(0, bytes_of);
     }
 
     /// Records the undeclared keys of a call, which are sorted.
@@ -62,11 +69,12 @@ mod tests {
         let (used, script) = (UsedKeys::default(), Digest::of(b"script"));
         let call = |keys: [&'static str; 2]| {
             used.record(0, script, keys.map(Bytes::from).iter());
-            used.likely(0, script)
+            used.likely(0, script).unwrap()
         };
         assert_eq!(call(["job:1", "queue"]), ["job:1", "queue"]);
         assert_eq!(call(["job:2", "queue"]), ["queue"]);
         assert_eq!(call(["job:2", "queue"]), ["job:2", "queue"]);
-        assert!(used.likely(1, script).is_empty());
+        used.forget(0, script);
+        assert_eq!([0, 1].map(|database| used.likely(database, script)), [None, None]);
     }
 }

@@ -223,6 +223,7 @@ impl ScriptCall {
         let budget = Budget::of(rows.capacity);
         let entry = self.function.as_deref().map_or(Entry::Script, Entry::Function);
         let input = sandbox::Input { script: &self.script, entry, keys, arguments, seed: rows.next_seed(), budget };
+        rows.script_runs += 1;
         let began = thread_time();
         let result = sandbox::evaluate(&input, &mut Commands { rows, run_command, may_write: self.writes });
         // A nanosecond counts as a byte, so that many short scripts together also move to a separate thread.

@@ -8,6 +8,7 @@ pub mod import;
 pub(crate) mod listing;
 pub(crate) mod loader;
 pub(crate) mod names;
+pub(crate) mod own_rows;
 pub(crate) mod rows;
 pub(crate) mod stream;
 pub(crate) mod tree;

@@ -1,9 +1,10 @@
-//! The rows that an evaluation reads and changes. Pure.
+//! The rows that an evaluation reads and changes. Pure, unless it is given a way to load rows.
 
-use super::capacity::{Capacity, time_for_size};
+use super::capacity::{AT_HAND_BYTES_MAX, Capacity, ROW_STATE_BYTES, time_for_size};
 use super::encoding::{CollectionType, FLAT_BYTES_MAX, tree_in};
 use super::footprint::{Footprint, Validity};
 use super::loader::{Loader, Needed};
+use super::own_rows::OwnRows;
 use super::tree::{Pages, Tree};
 use crate::resp::reply::{Reply, wrong_type};
 use crate::storage::collections::contents::{Contents, OpResult};
@@ -12,6 +13,7 @@ use crate::storage::collections::fields::Fields;
 use crate::storage::collections::scores::Sorted;
 use crate::storage::listing::{Listed, Listing, Subscribers};
 use bytes::Bytes;
+use shkv_client::connection::RowRead;
 use shkv_proto::Kind;
 use shkv_proto::limits::SHARD_CLOCK_LEAD_MS_MAX;
 use shkv_proto::message::{Effect, Expiry, NEVER};
@@ -50,6 +52,11 @@ pub(crate) struct Row {
 }
 
 impl Row {
+    /// Returns a row that was read, with its version.
+    pub(crate) fn stored(RowRead { row, expires, .. }: RowRead) -> Option<(u64, Self)> {
+        row.map(|row| (row.version, Self { value: row.value, expires: expires.unwrap_or(NEVER) }))
+    }
+
     /// Returns whether the row or one of its fields has an expiry.
     pub(crate) fn depends_on_time(&self) -> bool {
         self.expires != NEVER || first_field_expiry(&self.value).is_some()
@@ -119,6 +126,10 @@ pub(crate) struct RowSet {
     pub(crate) seed: u64,
     /// Size of the rows and pages that were read from shards.
     pub(crate) loaded_bytes: usize,
+    /// Size of the rows that the current evaluation has read itself, which `loaded_bytes` does not include yet.
+    pub(crate) at_hand_bytes: usize,
+    /// Number of evaluations of scripts, including the discarded ones.
+    pub(crate) script_runs: u64,
     /// Steps that scripts have executed.
     pub(crate) script_steps: u64,
     /// States of the rows by key.
@@ -160,6 +171,7 @@ pub(crate) struct RowSet {
     seeds_drawn: u64,
     lacks_rows: bool,
     loader: Option<Arc<Loader>>,
+    own_rows: Option<Arc<OwnRows>>,
 }
 
 impl RowSet {
@@ -183,9 +195,20 @@ impl RowSet {
         self.loader = loader;
     }
 
+    /// Lets commands read the rows and pages that are at hand. `now` must include the times of these shards.
+    pub(crate) fn set_own_rows(&mut self, own_rows: Option<Arc<OwnRows>>) {
+        self.pages.set_own_rows(own_rows.clone());
+        self.own_rows = own_rows;
+    }
+
     /// Returns the extra time that an evaluation gets for its rows. It leaves as much for reading and committing them.
     pub(crate) fn time_for_size(&self) -> Duration {
         time_for_size(self.states.len(), self.loaded_bytes + self.added_bytes) / 2
+    }
+
+    /// Returns the bytes of rows and pages that commands have processed.
+    pub(crate) fn processed(&self) -> usize {
+        self.processed_bytes + self.pages.accessed_bytes()
     }
 
     /// Returns the time that the evaluation takes in a simulation, whose clock stands still while code runs; otherwise zero.
@@ -193,13 +216,37 @@ impl RowSet {
         if shkv_net::platform::is_simulated() { Duration::from_micros(self.script_steps) } else { Duration::ZERO }
     }
 
-    /// Adds a row that was read from its shard.
-    pub(crate) fn load(&mut self, key: Bytes, stored: Option<(u64, Row)>) {
+    /// Adds a row that was read from its shard. What a command has written to it stays.
+    pub(crate) fn load(&mut self, key: Bytes, stored: Option<(u64, Row)>) -> &mut RowState {
         self.has_loaded = true;
-        let (version, before) = stored.unzip();
-        let row = before.clone().map(visible_row);
-        let revision = version.unwrap_or(0);
-        self.states.insert(key, RowState { is_loaded: true, version, revision, before, row, ..RowState::default() });
+        let state = self.states.entry(key).or_default();
+        (state.version, state.before) = stored.unzip();
+        state.revision = state.version.unwrap_or(0);
+        state.is_loaded = true;
+        if !state.is_written {
+            state.row = state.before.clone().map(visible_row);
+        }
+        state
+    }
+
+    /// Like [`RowSet::load`], with the revision of the read if that is needed.
+    pub(crate) fn load_read(&mut self, key: Bytes, read: RowRead) {
+        let revision = (read.row.is_none() || self.footprint.is_some()).then_some(read.revision);
+        let state = self.load(key, Row::stored(read));
+        state.revision = revision.unwrap_or(state.revision);
+    }
+
+    /// Gives a key a state, and loads its row if that is at hand, or if the evaluation may wait for it.
+    fn fetch(&mut self, key: &Bytes) {
+        let own_rows = self.own_rows.as_ref().filter(|_| self.at_hand_bytes < AT_HAND_BYTES_MAX);
+        if let Some(read) = own_rows.and_then(|rows| rows.get(key, &self.caller)) {
+            self.at_hand_bytes += ROW_STATE_BYTES + read.row.as_ref().map_or(0, |row| row.value.len());
+            self.load_read(key.clone(), read);
+        } else if let Some(stored) = self.loader.as_ref().and_then(|it| it.wait(|to| Needed::Row(key.clone(), to))) {
+            self.load(key.clone(), stored);
+        } else {
+            self.states.entry(key.clone()).or_default();
+        }
     }
 
     /// Completes the footprint of a transaction after the commit. A row that was written may have changed after a command
@@ -306,7 +353,10 @@ impl RowSet {
 
     /// Returns whether a key had a row before the commands, even if they have overwritten it since.
     pub(crate) fn was_stored(&mut self, key: &Bytes) -> bool {
-        let state = self.states.entry(key.clone()).or_default();
+        if self.states.get(key).is_none_or(|state| !state.is_loaded && !state.is_read) {
+            self.fetch(key);
+        }
+        let state = self.states.get_mut(key).expect("it was inserted above");
         state.is_read = true;
         self.lacks_rows |= !state.is_loaded;
         state.before.is_some()
@@ -321,12 +371,10 @@ impl RowSet {
 
     /// Returns the state of a row, and records that the results depend on it.
     pub(crate) fn read(&mut self, key: &Bytes) -> &mut RowState {
-        if let Some(loader) = self.loader.as_ref().filter(|_| !self.states.contains_key(key))
-            && let Some(stored) = loader.wait(|sender| Needed::Row(key.clone(), sender))
-        {
-            self.load(key.clone(), stored);
+        if !self.states.contains_key(key) {
+            self.fetch(key);
         }
-        let state = self.states.entry(key.clone()).or_default();
+        let state = self.states.get_mut(key).expect("it was inserted above");
         if !state.is_written {
             state.is_read = true;
             self.lacks_rows |= !state.is_loaded;
@@ -383,13 +431,11 @@ impl RowSet {
     /// Removes a row. Returns whether it existed. The pages of a collection are left to [`crate::executor::sweep`].
     pub(crate) fn remove(&mut self, key: &Bytes) -> bool {
         self.decoded.remove(key);
+        // After a write without a read, too: the commit must know whether there is a stored row to delete.
+        self.was_stored(key);
         let state = self.read(key);
         let existed = state.row.take().is_some();
         state.is_written |= existed;
-        // After a write without a read, too: the commit must know whether there is a stored row to delete.
-        state.is_read = true;
-        let is_loaded = state.is_loaded;
-        self.lacks_rows |= !is_loaded;
         existed
     }
 

@@ -20,8 +20,9 @@ pub(super) struct ReadSizes {
 }
 
 impl Access<'_> {
-    /// Counts the pages that evaluations have taken from the cache, and checks the limits.
-    pub(in crate::executor) fn count_cached_pages(&mut self, rows: &RowSet) -> Result<(), Failure> {
+    /// Counts the rows and pages that an evaluation has loaded itself, and checks the limits.
+    pub(in crate::executor) fn count_own_reads(&mut self, rows: &mut RowSet) -> Result<(), Failure> {
+        self.read_bytes += std::mem::take(&mut rows.at_hand_bytes);
         self.read_sizes.cached_pages = rows.pages.cached_bytes();
         self.check_read_bytes()
     }

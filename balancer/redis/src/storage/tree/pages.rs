@@ -1,12 +1,15 @@
 //! The pages that an evaluation can read, and the cache of pages that all evaluations share.
 
-use super::page::{Item, Node, PageVersion, page_of};
+use super::page::{Item, Node, PageVersion, page_key, page_of};
+use crate::storage::capacity::AT_HAND_BYTES_MAX;
 use crate::storage::loader::{Loader, Needed};
+use crate::storage::own_rows::OwnRows;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use shkv_client::collections::entries::Entries;
 use shkv_net::memory::Pool;
 use shkv_proto::KeyspaceId;
+use shkv_proto::access::Caller;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -105,7 +108,7 @@ pub(crate) struct Pages(Arc<Mutex<PageTable>>);
 struct PageTable {
     cache: Option<(Arc<PageCache>, KeyspaceId)>,
     loaded: BTreeMap<PageVersion, Arc<Page>>,
-    /// Size of the loaded pages that came from the cache.
+    /// Size of the loaded pages that came from the cache, or were at hand.
     cached_bytes: usize,
     /// Pages that were needed but are not loaded, each with the id of its tree.
     missing: BTreeMap<PageVersion, u64>,
@@ -120,6 +123,26 @@ struct PageTable {
     /// Size of the pages that were read, counted for each access.
     accessed_bytes: usize,
     loader: Option<Arc<Loader>>,
+    own_rows: Option<Arc<OwnRows>>,
+    /// Size of the pages that the evaluation has read from them.
+    at_hand_bytes: usize,
+}
+
+impl PageTable {
+    /// Returns a page from the cache, or puts it there if it is at hand.
+    fn find(&mut self, tree: u64, version: PageVersion) -> Option<Arc<Page>> {
+        let (cache, keyspace) = self.cache.as_ref()?;
+        if let Some(page) = cache.get((*keyspace, version)) {
+            return Some(page);
+        }
+        // The right to a collection's key includes its pages.
+        let own_rows = self.own_rows.as_ref().filter(|_| self.at_hand_bytes < AT_HAND_BYTES_MAX)?;
+        let row = own_rows.get(&page_key(tree, version.number), &Caller::Trusted)?.row?;
+        self.at_hand_bytes += row.value.len();
+        let page = Arc::new(Page::decode(row.value, version)?);
+        cache.insert((*keyspace, version), page.clone());
+        Some(page)
+    }
 }
 
 impl Pages {
@@ -132,6 +155,11 @@ impl Pages {
     /// Sets whether commands wait for pages that are not loaded.
     pub(crate) fn set_loader(&self, loader: Option<Arc<Loader>>) {
         self.0.lock().loader = loader;
+    }
+
+    /// Sets where commands find pages that are not cached.
+    pub(crate) fn set_own_rows(&self, own_rows: Option<Arc<OwnRows>>) {
+        self.0.lock().own_rows = own_rows;
     }
 
     /// Returns a page, or records that it is missing.
@@ -150,7 +178,7 @@ impl Pages {
         if let Some(page) = table.loaded.get(&version).or_else(|| table.created.get(&version)) {
             return Some(page.clone());
         }
-        let cached = table.cache.as_ref().and_then(|(cache, keyspace)| cache.get((*keyspace, version)));
+        let cached = table.find(tree, version);
         table.cached_bytes += cached.as_ref().map_or(0, |page| page.bytes());
         match &cached {
             Some(page) => drop(table.loaded.insert(version, page.clone())),
@@ -219,7 +247,7 @@ impl Pages {
         self.0.lock().accessed_bytes
     }
 
-    /// Returns the size of the pages that all evaluations so far have taken from the cache.
+    /// Returns the size of the pages that all evaluations so far have loaded themselves.
     pub(crate) fn cached_bytes(&self) -> usize {
         self.0.lock().cached_bytes
     }
