@@ -44,6 +44,8 @@ pub enum Feature {
     LockQueues,
     /// A change that sets the same expiry time again writes the row.
     RepeatedExpiry,
+    /// A patch can replace the expiry of its row.
+    TimedPatches,
 }
 
 impl Feature {
@@ -57,7 +59,9 @@ impl Feature {
             Self::LateRetries | Self::EtcdValuesOnce | Self::UrgentTrims => 5,
             Self::Slots => 6,
             Self::ClockResets => 7,
-            Self::ReservedSnapshots | Self::Barriers | Self::LockQueues | Self::RepeatedExpiry => 8,
+            Self::ReservedSnapshots | Self::Barriers | Self::LockQueues | Self::RepeatedExpiry | Self::TimedPatches => {
+                8
+            }
         }
     }
 

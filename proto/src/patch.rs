@@ -21,19 +21,44 @@ pub enum PatchError {
     Malformed,
 }
 
+/// A change of a value, which starts where the previous one has ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Edit<'a> {
+    /// Number of bytes that stay.
+    pub kept: usize,
+    /// Number of bytes that are removed after them.
+    pub removed: usize,
+    /// The bytes in their place.
+    pub inserted: &'a [u8],
+}
+
+impl Edit<'_> {
+    fn encode(self, patch: &mut Vec<u8>) {
+        [self.kept, self.removed, self.inserted.len()].into_iter().for_each(|bytes| patch.put_u32_le(bytes as u32));
+        patch.put_slice(self.inserted);
+    }
+}
+
+/// Returns the patch with these edits of `old`.
+#[must_use]
+pub fn of_edits(old: &[u8], edits: &[Edit<'_>]) -> Vec<u8> {
+    let mut patch = Vec::with_capacity(256);
+    patch.put_u64_le(xxh3_64(old));
+    edits.iter().for_each(|edit| edit.encode(&mut patch));
+    patch
+}
+
 /// Returns the patch that turns `old` into `new`. It is short if bytes were replaced anywhere, and inserted or removed in one place.
 #[must_use]
 pub fn between(old: &[u8], new: &[u8]) -> Vec<u8> {
-    let mut patch = Vec::with_capacity(256);
-    patch.put_u64_le(xxh3_64(old));
+    let mut patch = of_edits(old, &[]);
     let same_blocks = old.rchunks_exact(BLOCK_BYTES).zip(new.rchunks_exact(BLOCK_BYTES)).take_while(|(a, b)| a == b);
     let suffix = same_blocks.count() * BLOCK_BYTES;
     let old = &old[..old.len() - suffix];
     let new = &new[..new.len() - suffix];
     let mut done = 0;
     let mut add_edit = |start: usize, old_end: usize, new_end: usize| {
-        [start - done, old_end - start, new_end - start].into_iter().for_each(|bytes| patch.put_u32_le(bytes as u32));
-        patch.put_slice(&new[start..new_end]);
+        Edit { kept: start - done, removed: old_end - start, inserted: &new[start..new_end] }.encode(&mut patch);
         done = old_end;
     };
     // Before the suffix, blocks at equal offsets are compared. The last edit also has the difference in length.

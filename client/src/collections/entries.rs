@@ -70,6 +70,20 @@ impl<T: Entry> Entries<T> {
         Ok(Self { encoded, slots })
     }
 
+    /// Returns the same entries in what [`Entries::encode`] has appended for them.
+    #[must_use]
+    pub fn in_encoding(&self, encoded: Bytes) -> Self {
+        let mut end = 0;
+        let slot = |(at, count)| {
+            let start = end;
+            end += self.bytes(at) as u32;
+            Slot::Encoded { start, end, count }
+        };
+        let slots = self.counts().enumerate().map(slot).collect();
+        debug_assert_eq!(end as usize, encoded.len());
+        Self { encoded, slots }
+    }
+
     /// Appends the encoded entries.
     pub fn encode(&self, out: &mut BytesMut) {
         // Entries that are still adjacent are copied together.

@@ -206,6 +206,18 @@ impl Node {
         }
     }
 
+    /// Returns what [`Node::of_page`] would for the value of a page to which this node was encoded, without parsing it.
+    #[must_use]
+    pub fn in_encoding(&self, value: &Bytes) -> Self {
+        let encoded = value.slice(size_of::<u64>() + 1..);
+        match self {
+            Self::Leaf(items) => Self::Leaf(items.in_encoding(encoded)),
+            Self::Inner { height, children } => {
+                Self::Inner { height: *height, children: children.in_encoding(encoded) }
+            }
+        }
+    }
+
     /// Decodes a node. Its keys and values share the memory of `rest`.
     pub fn decode(mut rest: Bytes) -> Result<Self, Damaged> {
         match rest.try_get_u8().map_err(|_| Damaged)? {

@@ -32,8 +32,8 @@ pub enum Op {
     Add { key: Bytes, by: i64, condition: Check },
     /// Appends to the value of a row. Returns a row whose value is the new length.
     Append { key: Bytes, value: Bytes, condition: Check },
-    /// Changes the value of a row by a [patch](shkv_proto::patch).
-    Patch { key: Bytes, patch: Bytes, condition: Check },
+    /// Changes the value of a row by a [patch](shkv_proto::patch). It keeps its expiry unless one is given.
+    Patch { key: Bytes, patch: Bytes, condition: Check, expiry: Option<Expiry> },
     /// Changes nothing; the batch is applied only if the range has the expected rows.
     CheckRange(RangeCheck),
     /// See [`RangeLock::check`](super::RangeLock::check).
@@ -116,7 +116,13 @@ impl Op {
                 condition: condition.condition(),
                 refused_prefix: if hides_pages { &MARK[..] } else { &[] },
             },
-            Self::Patch { key, patch, condition } => {
+            Self::Patch { key, patch, condition, expiry: Some(expiry) } => BatchOp::PatchUntil {
+                key,
+                value_bytes: patch.len() as u32,
+                condition: condition.condition(),
+                expiry: *expiry,
+            },
+            Self::Patch { key, patch, condition, expiry: None } => {
                 BatchOp::Patch { key, value_bytes: patch.len() as u32, condition: condition.condition() }
             }
             Self::CheckRange(check) => BatchOp::CheckRange { range: check.span(hides_pages), rows: check.rows },

@@ -28,7 +28,7 @@ pub struct Expire<'a> {
 /// Returns whether a write depends on the shard clock. If so, a [`WriteKind::Clock`] must precede it in its entry.
 #[must_use]
 pub fn depends_on_clock(kind: WriteKind, head: &[u8]) -> bool {
-    let expires = |ops: &[BatchOp<'_>]| ops.iter().any(|op| matches!(op, BatchOp::PutUntil { .. }));
+    let expires = |ops: &[BatchOp<'_>]| ops.iter().any(|op| op.expiry().is_some());
     // The outcome of a write with an idempotency key expires.
     let has_key = |id: Option<RetryId>| id.and_then(RetryId::key).is_some();
     match kind {
@@ -77,7 +77,7 @@ pub fn expiries(kind: WriteKind, head: &[u8]) -> Vec<Expiry> {
         _ => return vec![],
     };
     let ops = ops.into_iter().flatten();
-    ops.filter_map(|op| if let BatchOp::PutUntil { expiry, .. } = op { Some(expiry) } else { None }).collect()
+    ops.filter_map(|op| op.expiry()).collect()
 }
 
 /// A row to which changes are applied.

@@ -207,7 +207,8 @@ pub fn check_level(kind: WriteKind, head: &[u8], level: u32) -> Result<(), Failu
         return Ok(());
     }
     let is_new = |op: &BatchOp<'_>| {
-        op.is_barrier() || matches!(op, BatchOp::CheckLock { .. } | BatchOp::CheckAbsentSince { .. })
+        op.is_barrier()
+            || matches!(op, BatchOp::CheckLock { .. } | BatchOp::CheckAbsentSince { .. } | BatchOp::PatchUntil { .. })
     };
     if locked_ops(kind, head).iter().any(is_new) {
         let text = format!("the batch needs feature level {}; the cluster has {level}", Feature::Barriers.level());
@@ -307,8 +308,8 @@ fn check_ops(ops: &[BatchOp<'_>], head_bytes: usize, tail_bytes: usize, limits: 
             check_value(bytes).map_err(item)?;
             values = values.saturating_add(bytes);
         }
-        if let BatchOp::PutUntil { expiry, .. } = op {
-            check_expiry(*expiry).map_err(item)?;
+        if let Some(expiry) = op.expiry() {
+            check_expiry(expiry).map_err(item)?;
         }
     }
     check_ranges(ops)?;

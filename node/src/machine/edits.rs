@@ -30,7 +30,9 @@ pub fn resolve<'a>(
     ops: &[BatchOp<'a>],
     mut tail: &[u8],
 ) -> Result<Result<Option<Resolved<'a>>, Failure>, BadEntry> {
-    let is_edit = |op: &BatchOp<'_>| matches!(op, BatchOp::Add { .. } | BatchOp::Append { .. } | BatchOp::Patch { .. });
+    let is_edit = |op: &BatchOp<'_>| {
+        matches!(op, BatchOp::Add { .. } | BatchOp::Append { .. } | BatchOp::Patch { .. } | BatchOp::PatchUntil { .. })
+    };
     if !ops.iter().any(is_edit) {
         return Ok(Ok(None));
     }
@@ -48,7 +50,9 @@ pub fn resolve<'a>(
         let row = view.row(key).map_err(|error| BadEntry::new(error.to_string()))?;
         let start = values.len();
         let edited = match op {
-            BatchOp::Patch { .. } => patched(operation, row.as_ref(), operand, &mut values),
+            BatchOp::Patch { .. } | BatchOp::PatchUntil { .. } => {
+                patched(operation, row.as_ref(), operand, &mut values)
+            }
             _ => edit(op, row.as_ref().map(|row| &row.value[..]), operand, &mut values).map(|it| results.push(it)),
         };
         if let Err(failure) = edited {
@@ -59,9 +63,10 @@ pub fn resolve<'a>(
             return Ok(Err(Failure::refusal(RefusalCode::BatchLimits, text)));
         }
         let (value_bytes, condition) = ((values.len() - start) as u32, Condition::Always);
-        puts.push(match row.map_or(NEVER, |row| row.expires) {
-            NEVER => BatchOp::Put { key, value_bytes, condition },
-            unix_ms => BatchOp::PutUntil { key, value_bytes, condition, expiry: Expiry::At { unix_ms } },
+        let kept = row.filter(|row| row.expires != NEVER).map(|row| Expiry::At { unix_ms: row.expires });
+        puts.push(match op.expiry().or(kept) {
+            None => BatchOp::Put { key, value_bytes, condition },
+            Some(expiry) => BatchOp::PutUntil { key, value_bytes, condition, expiry },
         });
     }
     values.put_slice(tail);

@@ -119,6 +119,7 @@ pub fn read_ops(
             | BatchOp::Put { .. }
             | BatchOp::PutUntil { .. }
             | BatchOp::Patch { .. }
+            | BatchOp::PatchUntil { .. }
             | BatchOp::Delete { .. }
             | BatchOp::Check { .. }
             | BatchOp::Clear
@@ -176,7 +177,7 @@ pub fn write_ops(view: &mut View, ops: &[BatchOp<'_>], tail: &mut Bytes, count_d
             }
             BatchOp::Delete { key, condition: Condition::Absent } => delete_created(view, key)?,
             BatchOp::Delete { key, .. } => removed += delete(view, key, count_deleted)?,
-            BatchOp::Add { .. } | BatchOp::Append { .. } | BatchOp::Patch { .. } => {
+            BatchOp::Add { .. } | BatchOp::Append { .. } | BatchOp::Patch { .. } | BatchOp::PatchUntil { .. } => {
                 unreachable!("`edits::resolve` has replaced them by puts")
             }
             BatchOp::Clear => begin_clearing(view),

@@ -215,6 +215,18 @@ pub enum BatchOp<'a> {
         /// The revision.
         revision: u64,
     },
+    /// Like [`BatchOp::Patch`], and replaces the expiry.
+    PatchUntil {
+        /// The key.
+        key: &'a [u8],
+        /// Bytes of the patch, in the tail.
+        value_bytes: u32,
+        /// Condition on the row.
+        #[serde(borrow)]
+        condition: Condition<'a>,
+        /// Expiry of the row.
+        expiry: Expiry,
+    },
 }
 
 impl<'a> BatchOp<'a> {
@@ -230,6 +242,7 @@ impl<'a> BatchOp<'a> {
             | Self::Add { key, .. }
             | Self::Append { key, .. }
             | Self::Patch { key, .. }
+            | Self::PatchUntil { key, .. }
             | Self::CheckAbsentSince { key, .. }
             | Self::ReadShared { key } => key,
             Self::CheckRange { range, .. }
@@ -260,7 +273,8 @@ impl<'a> BatchOp<'a> {
             Self::Put { value_bytes, .. }
             | Self::PutUntil { value_bytes, .. }
             | Self::Append { value_bytes, .. }
-            | Self::Patch { value_bytes, .. } => Some(*value_bytes as usize),
+            | Self::Patch { value_bytes, .. }
+            | Self::PatchUntil { value_bytes, .. } => Some(*value_bytes as usize),
             Self::Delete { .. }
             | Self::Check { .. }
             | Self::Read { .. }
@@ -275,6 +289,12 @@ impl<'a> BatchOp<'a> {
         }
     }
 
+    /// Returns the expiry that the operation sets, if it names one.
+    #[must_use]
+    pub fn expiry(&self) -> Option<Expiry> {
+        if let Self::PutUntil { expiry, .. } | Self::PatchUntil { expiry, .. } = self { Some(*expiry) } else { None }
+    }
+
     /// Returns the condition on the row.
     #[must_use]
     pub fn condition(&self) -> Condition<'a> {
@@ -285,7 +305,8 @@ impl<'a> BatchOp<'a> {
             | Self::PutUntil { condition, .. }
             | Self::Add { condition, .. }
             | Self::Append { condition, .. }
-            | Self::Patch { condition, .. } => *condition,
+            | Self::Patch { condition, .. }
+            | Self::PatchUntil { condition, .. } => *condition,
             Self::CheckAbsentSince { .. } => Condition::Absent,
             Self::Read { .. }
             | Self::CheckRange { .. }
@@ -300,7 +321,8 @@ impl<'a> BatchOp<'a> {
     /// Returns whether the operation writes its row, and whether it has a result in the response.
     fn properties(&self) -> (bool, bool) {
         match self {
-            Self::Put { .. } | Self::Delete { .. } | Self::PutUntil { .. } | Self::Patch { .. } => (true, false),
+            Self::Put { .. } | Self::Delete { .. } | Self::PutUntil { .. } => (true, false),
+            Self::Patch { .. } | Self::PatchUntil { .. } => (true, false),
             Self::Add { .. } | Self::Append { .. } => (true, true),
             Self::Check { .. } | Self::CheckRange { .. } | Self::CheckAbsentSince { .. } => (false, false),
             Self::Clear | Self::LockRange { .. } | Self::CheckLock { .. } => (false, false),

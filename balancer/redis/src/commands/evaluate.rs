@@ -287,11 +287,6 @@ pub(crate) fn byte_range(value: &Bytes, first: i64, last: i64) -> Bytes {
     if first > last { Bytes::new() } else { value.slice(first as usize..=last as usize) }
 }
 
-/// Converts the expiry of a row to the form that requests use.
-pub(crate) fn to_expiry(expires: u64) -> Expiry {
-    if expires == NEVER { Expiry::Never } else { Expiry::At { unix_ms: expires } }
-}
-
 #[cfg(test)]
 pub(super) mod tests {
     use super::super::command::tests::parsed;

@@ -14,9 +14,10 @@ use super::shared_commits::can_share;
 use super::transaction::{Committed, Request};
 use crate::commands::change::{self, Changes};
 use crate::commands::command::Command;
-use crate::commands::evaluate::{as_timed_put, needs_row, to_expiry};
+use crate::commands::evaluate::{as_timed_put, needs_row};
 use crate::resp::reply::Reply;
 use crate::storage::capacity::{ROW_STATE_BYTES, time_for_size};
+use crate::storage::diff::{change_ops, short_patch, to_expiry};
 use crate::storage::names::{self, Resolved};
 use crate::storage::own_rows::OwnRows;
 use crate::storage::rows::{Row, RowSet, RowState};
@@ -32,8 +33,8 @@ use shkv_net::distance::PeerTime;
 use shkv_net::{agreed_time, platform};
 use shkv_proto::access::Caller;
 use shkv_proto::limits::{BATCH_BYTES_MAX, CHANGE_OPS_MAX};
-use shkv_proto::message::{ChangeOp, Condition, ExpireIf, Failure, NEVER, RefusalCode};
-use shkv_proto::{KeyspaceId, Kind, patch};
+use shkv_proto::message::{ChangeOp, Condition, Failure, NEVER, RefusalCode};
+use shkv_proto::{Feature, KeyspaceId, Kind};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,8 +44,6 @@ use tokio::time::Instant;
 const REQUEST_TIME_MIN: PeerTime = PeerTime::new(Duration::from_millis(300), 4);
 /// Number of keys up to which DEL and MSET are atomic, if the feature level allows large batches.
 const ATOMIC_KEYS_MAX: usize = 100_000;
-/// Minimum size of a value for which a write sends only the changed part.
-const SPLICED_BYTES_MIN: usize = 128;
 /// Maximum size of the values of a commit that is sent as patches. Shards limit the size of the patched values.
 const PATCHED_BYTES_MAX: usize = BATCH_BYTES_MAX / 2;
 /// Maximum number of unused pages that a commit deletes. Further ones are deleted afterwards.
@@ -296,7 +295,7 @@ impl<'a> Access<'a> {
                 Check::Absent => Condition::Absent,
                 _ => Condition::Always,
             };
-            let (ops, value) = diff(state.before.as_ref().filter(|_| state.is_read), state.row.as_ref());
+            let (ops, value) = change_ops(state.before.as_ref().filter(|_| state.is_read), state.row.as_ref());
             match store.change(keyspace, key, (&ops, &value), condition, &self.options).await {
                 Err(failure) if self.exemption(&failure, rows, &hidden).is_some() => {} // only a batch can declare its effect
                 outcome => return Ok(outcome?.done.version),
@@ -305,8 +304,8 @@ impl<'a> Access<'a> {
         let (mut ops, mut deletes) = (Vec::with_capacity(states.len() + hidden.len()), Vec::new());
         let row_count = states.len();
         let may_patch = bytes <= PATCHED_BYTES_MAX;
-        let patch_of =
-            |before: Option<&Bytes>, value: &Bytes| patch::short(before.filter(|_| may_patch)?, value).map(Bytes::from);
+        let patch_of = |before: Option<&Bytes>, value: &Bytes| short_patch(before.filter(|_| may_patch)?, value);
+        let has_timed_patches = Feature::TimedPatches.is_in(store.balancer().level());
         for (key, state) in states {
             self.options.caller.check_key(self.resolved.routes.map(), keyspace, key, state.is_written)?;
             let (key, condition) = (key.clone(), condition(state));
@@ -315,10 +314,10 @@ impl<'a> Access<'a> {
                 _ if !state.is_written => Op::Check { key, condition },
                 None => Op::Delete { key, condition },
                 Some(Row { value, expires })
-                    if let Some(patch) =
-                        patch_of(before.filter(|it| it.expires == expires).map(|it| &it.value), &value) =>
+                    if let Some(before) = before.filter(|it| has_timed_patches || it.expires == expires)
+                        && let Some(patch) = patch_of(Some(&before.value), &value) =>
                 {
-                    Op::Patch { key, patch, condition }
+                    Op::Patch { key, patch, condition, expiry: (before.expires != expires).then(|| to_expiry(expires)) }
                 }
                 Some(Row { value, expires: NEVER }) => Op::Put { key, value, condition },
                 Some(Row { value, expires }) => Op::PutUntil { key, value, condition, expiry: to_expiry(expires) },
@@ -330,7 +329,7 @@ impl<'a> Access<'a> {
             let condition = owners.remove(&key).map_or(Check::Always, Check::Value);
             match value {
                 Some(value) if let Some(patch) = patch_of(rows.pages.stored_value(&key).as_ref(), &value) => {
-                    ops.push(Op::Patch { key, patch, condition });
+                    ops.push(Op::Patch { key, patch, condition, expiry: None });
                 }
                 Some(value) => ops.push(Op::Put { key, value, condition }),
                 None => deletes.push(Op::Delete { key, condition: Check::Always }),
@@ -443,69 +442,4 @@ fn request_deadline(deadline: Deadline, time_min: Duration) -> Instant {
 /// Returns whether a simulation has injected the fault that rows are written without checking their versions.
 fn skips_version_check() -> bool {
     platform::has_fault(platform::FAULT_EXEC_WITHOUT_CHECK)
-}
-
-/// Returns the operations that turn `before` into `after`. For a large value, only the changed part is sent and logged.
-fn diff(before: Option<&Row>, after: Option<&Row>) -> (Vec<ChangeOp>, Bytes) {
-    let Some(Row { value, expires }) = after else { return (vec![ChangeOp::Remove], Bytes::new()) };
-    let expire = ChangeOp::Expire { expiry: to_expiry(*expires), only: ExpireIf::Always };
-    if let Some(before) = before.filter(|before| before.value.len().min(value.len()) >= SPLICED_BYTES_MIN) {
-        let prefix = common_bytes(before.value.chunks(64).zip(value.chunks(64)), before.value.iter().zip(value));
-        let (old, new) = (&before.value[prefix..], &value[prefix..]);
-        let suffix = common_bytes(old.rchunks(64).zip(new.rchunks(64)), old.iter().rev().zip(new.iter().rev()));
-        let (replaced, new) = (old.len() - suffix, value.slice(prefix..value.len() - suffix));
-        let splice =
-            ChangeOp::Splice { at: prefix as u32, replaced_bytes: replaced as u32, value_bytes: new.len() as u32 };
-        return (if before.expires == *expires { vec![splice] } else { vec![splice, expire] }, new);
-    }
-    let set = ChangeOp::Set { value_bytes: value.len() as u32 };
-    (if *expires == NEVER { vec![set] } else { vec![set, expire] }, value.clone())
-}
-
-/// Returns the length of the common prefix of two sequences, each given as chunks and as bytes. Comparing whole chunks first is faster.
-fn common_bytes<'a>(
-    chunks: impl Iterator<Item = (&'a [u8], &'a [u8])>,
-    bytes: impl Iterator<Item = (&'a u8, &'a u8)>,
-) -> usize {
-    let chunks: usize = chunks.take_while(|(a, b)| a == b).map(|(a, _)| a.len()).sum();
-    chunks + bytes.skip(chunks).take_while(|(a, b)| a == b).count()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_changed_part_of_a_large_value_is_sent() {
-        let row = |value: &[u8], expires| Row { value: Bytes::copy_from_slice(value), expires };
-        let texts: Vec<Vec<u8>> = vec![
-            b"short".to_vec(),
-            vec![b'a'; 200],
-            vec![b'a'; 201],
-            [vec![b'a'; 150], vec![b'b'; 100]].concat(),
-            [vec![b'a'; 150], b"new".to_vec(), vec![b'b'; 100]].concat(),
-            [vec![b'a'; 130], vec![b'b'; 100]].concat(),
-            (0..=255).collect(),
-        ];
-        for before in &texts {
-            for after in &texts {
-                for expires in [NEVER, 5] {
-                    let (ops, new) = diff(Some(&row(before, NEVER)), Some(&row(after, expires)));
-                    let found = match ops[0] {
-                        ChangeOp::Set { .. } => new.to_vec(),
-                        ChangeOp::Splice { at, replaced_bytes, value_bytes } => {
-                            assert_eq!(value_bytes as usize, new.len());
-                            let (at, end) = (at as usize, (at + replaced_bytes) as usize);
-                            [&before[..at], &new, &before[end..]].concat()
-                        }
-                        other => panic!("{other:?}"),
-                    };
-                    assert_eq!((&found, ops.len()), (after, if expires == NEVER { 1 } else { 2 }));
-                }
-            }
-        }
-        let (_, new) = diff(Some(&row(&texts[3], NEVER)), Some(&row(&texts[4], NEVER)));
-        assert_eq!(&new[..], b"new");
-        assert_eq!(diff(None, None).0, [ChangeOp::Remove]);
-    }
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod capacity;
 pub(crate) mod collections;
+pub(crate) mod diff;
 pub(crate) mod feed;
 pub(crate) mod footprint;
 pub mod import;

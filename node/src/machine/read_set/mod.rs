@@ -147,7 +147,8 @@ impl<'a> ReadSet<'a> {
                 | BatchOp::ReadShared { .. }
                 | BatchOp::Add { .. }
                 | BatchOp::Append { .. }
-                | BatchOp::Patch { .. } => {
+                | BatchOp::Patch { .. }
+                | BatchOp::PatchUntil { .. } => {
                     self.add_row(op.key(), RowPart::Whole);
                 }
                 BatchOp::Delete { key, condition: Condition::Always } if counts_deleted => {

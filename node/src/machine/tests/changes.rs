@@ -237,3 +237,24 @@ fn patch_changes_only_the_value_that_it_was_made_for() {
     clock(&mut view, 1_010);
     assert_eq!(get(&view, b"k"), None, "the row has kept its expiry");
 }
+
+#[test]
+fn timed_patch_replaces_the_expiry() {
+    let patch = shkv_proto::patch::between(b"old", b"new");
+    let value_bytes = patch.len() as u32;
+    let patch_of = |key, expiry| BatchOp::PatchUntil { key, value_bytes, condition: Condition::Always, expiry };
+    let mut view = view();
+    clock(&mut view, 1_000);
+    for key in [b"a", b"b"] {
+        let set = [ChangeOp::Set { value_bytes: 3 }, after(10)];
+        done(apply_one(&mut view, WriteKind::Change, change(key, &set, None), b"old"));
+    }
+    let ops = vec![patch_of(b"a", Expiry::At { unix_ms: 1_020 }), patch_of(b"b", Expiry::Never)];
+    let head = batch(ops, None);
+    assert!(crate::machine::check_level(WriteKind::Batch, &head, Feature::TimedPatches.level() - 1).is_err());
+    assert_eq!(revision(apply_one(&mut view, WriteKind::Batch, head, &patch.repeat(2))), 4);
+    clock(&mut view, 1_019);
+    assert_eq!(get(&view, b"a"), Some((3, b"new".to_vec())));
+    clock(&mut view, 1_020);
+    assert_eq!((get(&view, b"a"), get(&view, b"b")), (None, Some((4, b"new".to_vec()))));
+}

@@ -389,22 +389,24 @@ impl Combine {
         let weighted = |score: f64| Some(score * weight.number()).filter(|score| !score.is_nan()).unwrap_or(0.0);
         rows.with_contents(key, CollectionType::Set, |contents| {
             let length = contents.len();
-            let found: Vec<(Bytes, f64)> = match (&*contents, candidates.filter(|candidates| candidates.len() < length))
-            {
-                (Contents::Set(set @ Fields::Paged(_)), Some(candidates)) => {
-                    let found = candidates.keys().zip(set.get_many(candidates.keys())?);
-                    found.filter_map(|(member, value)| value.map(|_| (member.clone(), 1.0))).collect()
-                }
-                (Contents::Sorted(sorted), Some(candidates)) => {
-                    let found = candidates.keys().zip(tree::all(candidates.keys().map(|member| sorted.score(member)))?);
-                    found.filter_map(|(member, score)| Some((member.clone(), score?.number()))).collect()
-                }
-                (Contents::Set(set), _) => set.all()?.into_iter().map(|(member, _)| (member, 1.0)).collect(),
-                (Contents::Sorted(sorted), None) => {
-                    sorted.all()?.into_iter().map(|(member, score)| (member, score.number())).collect()
-                }
-                _ => return Err(wrong_type()),
-            };
+            let found: Vec<(Bytes, f64)> =
+                match (&mut *contents, candidates.filter(|candidates| candidates.len() < length)) {
+                    (Contents::Set(set @ Fields::Paged(_)), Some(candidates)) => {
+                        let found = candidates.keys().zip(set.get_many(candidates.keys())?);
+                        found.filter_map(|(member, value)| value.map(|_| (member.clone(), 1.0))).collect()
+                    }
+                    (Contents::Sorted(sorted), Some(candidates)) => {
+                        sorted.expect_members(candidates.len());
+                        let found =
+                            candidates.keys().zip(tree::all(candidates.keys().map(|member| sorted.score(member)))?);
+                        found.filter_map(|(member, score)| Some((member.clone(), score?.number()))).collect()
+                    }
+                    (Contents::Set(set), _) => set.all()?.into_iter().map(|(member, _)| (member, 1.0)).collect(),
+                    (Contents::Sorted(sorted), None) => {
+                        sorted.all()?.into_iter().map(|(member, score)| (member, score.number())).collect()
+                    }
+                    _ => return Err(wrong_type()),
+                };
             Ok(OpResult::unchanged(found.into_iter().map(|(member, score)| (member, weighted(score))).collect()))
         })
     }

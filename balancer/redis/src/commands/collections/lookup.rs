@@ -4,10 +4,7 @@ use super::CollectionCommand;
 use super::hash::HashOp;
 use super::list::{ListOp, index, index_range};
 use super::set::SetOp;
-use super::sorted::{SortedOp, member_replies};
-use crate::resp::numbers::Score;
 use crate::resp::reply::Reply;
-use crate::storage::collections::scores::{Position, SortedMembers, ordinal};
 use crate::storage::encoding::{CollectionType, Damaged, Items, tree_in};
 use bytes::Bytes;
 use std::ops;
@@ -21,7 +18,6 @@ pub(super) fn read(value: &Bytes, command: &CollectionCommand) -> Option<Reply> 
     let found = match (command, kind) {
         (CollectionCommand::Hash(_, op), CollectionType::Hash) => in_hash(op, items),
         (CollectionCommand::Set(_, op), CollectionType::Set) => in_set(op, items),
-        (CollectionCommand::Sorted(_, op), CollectionType::SortedSet) => in_sorted(op, items),
         (CollectionCommand::List(_, op), CollectionType::List) => in_list(op, &items),
         _ => None,
     };
@@ -101,74 +97,5 @@ fn in_list(op: &ListOp, items: &Items<'_>) -> LookupResult {
             None => Ok(Reply::Null),
         })),
         _ => None,
-    }
-}
-
-fn in_sorted(op: &SortedOp, items: Items<'_>) -> LookupResult {
-    let answer = |members: &EncodedMembers<'_>| match op {
-        SortedOp::Score { member } => members.find(member).map_or(Reply::Null, |(_, score)| Reply::Double(score)),
-        SortedOp::Count => Reply::Int(members.count as i64),
-        SortedOp::CountRange { range } => {
-            range.indexes(members).map_or_else(|error| error, |found| Reply::Int(found.len() as i64))
-        }
-        SortedOp::Rank { member, is_reverse, with_score } => {
-            let found = members.find(member);
-            SortedOp::rank(found, members.count, *is_reverse, *with_score)
-        }
-        SortedOp::Range(query) => {
-            query.of(members).map_or_else(|error| error, |found| member_replies(found, query.with_scores))
-        }
-        _ => Reply::Null,
-    };
-    let is_answered = matches!(
-        op,
-        SortedOp::Score { .. }
-            | SortedOp::Count
-            | SortedOp::CountRange { .. }
-            | SortedOp::Rank { .. }
-            | SortedOp::Range(_)
-    );
-    is_answered.then(|| Ok(answer(&EncodedMembers::of(items)?)))
-}
-
-/// The members of an encoded sorted set, which is stored in sorted order.
-struct EncodedMembers<'a> {
-    items: Items<'a>,
-    count: usize,
-}
-
-impl<'a> EncodedMembers<'a> {
-    /// Checks that all members can be decoded, and counts them.
-    fn of(items: Items<'a>) -> Result<Self, Damaged> {
-        let (mut rest, mut count) = (items.clone(), 0);
-        while rest.scored()?.is_some() {
-            count += 1;
-        }
-        Ok(Self { items, count })
-    }
-
-    fn iter(&self) -> impl Iterator<Item = (&'a [u8], Score)> {
-        let mut items = self.items.clone();
-        std::iter::from_fn(move || items.scored().ok().flatten()).map(|(score, member)| (member, Score::new(score)))
-    }
-
-    /// Returns the rank and the score of a member.
-    fn find(&self, member: &Bytes) -> Option<(usize, Score)> {
-        self.iter().enumerate().find(|(_, (other, _))| other == member).map(|(at, (_, score))| (at, score))
-    }
-}
-
-impl SortedMembers for EncodedMembers<'_> {
-    fn count(&self) -> usize {
-        self.count
-    }
-
-    fn count_before(&self, position: Position<'_>) -> Result<usize, Reply> {
-        Ok(self.iter().take_while(|(member, score)| Position { score: ordinal(*score), member } < position).count())
-    }
-
-    fn slice(&self, indexes: ops::Range<usize>) -> Result<Vec<(Bytes, Score)>, Reply> {
-        let part = self.iter().skip(indexes.start).take(indexes.len());
-        Ok(part.map(|(member, score)| (self.items.share(member), score)).collect())
     }
 }

@@ -4,7 +4,7 @@ use super::list::index_range;
 use crate::resp::arguments::{Arguments, syntax_error};
 use crate::resp::numbers::{Score, float, integer};
 use crate::resp::reply::Reply;
-use crate::storage::collections::scores::{Position, SortedMembers, ordinal};
+use crate::storage::collections::scores::{Position, Sorted, ordinal};
 use bytes::Bytes;
 use std::ops;
 
@@ -82,8 +82,8 @@ impl Range {
     }
 
     /// Returns the indexes of the members in the range.
-    pub(super) fn indexes(&self, all: &impl SortedMembers) -> Result<ops::Range<usize>, Reply> {
-        let length = all.count();
+    pub(super) fn indexes(&self, all: &Sorted) -> Result<ops::Range<usize>, Reply> {
+        let length = all.len();
         let indexes = match self {
             Self::Rank { first, last, is_reverse: false } => index_range(*first, *last, length),
             Self::Rank { first, last, is_reverse: true } => {
@@ -110,8 +110,8 @@ impl Range {
 }
 
 /// Returns the number of members that are less than `member`. That is defined if the members have the same order as their scores.
-fn count_members_before(all: &impl SortedMembers, member: &[u8]) -> Result<usize, Reply> {
-    let (mut low, mut high) = (0, all.count());
+fn count_members_before(all: &Sorted, member: &[u8]) -> Result<usize, Reply> {
+    let (mut low, mut high) = (0, all.len());
     let (first, last) = (all.slice(0..1), all.slice(high.saturating_sub(1)..high));
     if let ([(_, first)], [(_, last)]) = (&first?[..], &last?[..])
         && first == last
@@ -183,7 +183,7 @@ impl RangeQuery {
     }
 
     /// Returns the selected members with their scores.
-    pub(super) fn of(&self, all: &impl SortedMembers) -> Result<Vec<(Bytes, Score)>, Reply> {
+    pub(super) fn of(&self, all: &Sorted) -> Result<Vec<(Bytes, Score)>, Reply> {
         let indexes = self.range.indexes(all)?;
         let (offset, count) = self.limit.unwrap_or((0, usize::MAX));
         let length = indexes.len().saturating_sub(offset).min(count);

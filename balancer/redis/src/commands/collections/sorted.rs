@@ -5,7 +5,7 @@ use super::{OpResult, Scan, parse_random_count, random_indexes};
 use crate::resp::arguments::{Arguments, syntax_error};
 use crate::resp::numbers::{Score, format_float};
 use crate::resp::reply::Reply;
-use crate::storage::collections::scores::{Sorted, SortedMembers};
+use crate::storage::collections::scores::Sorted;
 use crate::storage::encoding::CollectionType;
 use crate::storage::tree;
 use bytes::Bytes;
@@ -132,7 +132,7 @@ impl SortedOp {
     }
 
     /// Returns the reply to ZRANK and ZREVRANK for the index and score of a member in a set of `length` members.
-    pub(super) fn rank(found: Option<(usize, Score)>, length: usize, is_reverse: bool, with_score: bool) -> Reply {
+    fn rank(found: Option<(usize, Score)>, length: usize, is_reverse: bool, with_score: bool) -> Reply {
         match found {
             None if with_score => Reply::NullArray,
             None => Reply::Null,
@@ -148,12 +148,13 @@ impl SortedOp {
         Ok(match self {
             Self::Add(add) => add.run(sorted)?,
             Self::Remove { members } => {
-                sorted.prefetch(members.iter())?;
+                sorted.prefetch(members.iter().map(|member| (member, None)))?;
                 let removed = tree::all(members.iter().map(|member| sorted.remove(member)))?;
                 OpResult::count(removed.into_iter().filter(|is_removed| *is_removed).count())
             }
             Self::Score { member } => OpResult::unchanged(score(sorted, member)?),
             Self::Scores { members } => {
+                sorted.expect_members(members.len());
                 OpResult::unchanged(Reply::Array(tree::all(members.iter().map(|member| score(sorted, member)))?))
             }
             Self::Count => OpResult::unchanged(Reply::Int(sorted.len() as i64)),
@@ -184,6 +185,7 @@ impl SortedOp {
             }
             Self::Random { count, with_scores } => {
                 let chosen = random_indexes(sorted.len(), count.unwrap_or(1), seed)?;
+                sorted.expect_members(chosen.len());
                 let mut chosen =
                     tree::all(chosen.into_iter().map(|at| sorted.slice(at..at + 1)))?.into_iter().flatten();
                 OpResult::unchanged(match count {
@@ -236,11 +238,7 @@ impl Add {
 
     fn run(&self, sorted: &mut Sorted) -> Result<OpResult, Reply> {
         let (mut new, mut changed, mut last) = (0, 0, None);
-        let mut loaded = sorted.prefetch(self.members.iter().map(|(_, member)| member));
-        if self.members.len() > 1 {
-            loaded = loaded.and(sorted.prefetch_places(&self.members));
-        }
-        loaded?;
+        sorted.prefetch(self.members.iter().map(|(score, member)| (member, Some(*score))))?;
         for (score, member) in &self.members {
             let (before, mut score) = (sorted.score(member)?, *score);
             if self.is_sum && !self.only_new {
@@ -265,7 +263,7 @@ impl Add {
                 Some(before) if before != score => changed += 1,
                 Some(_) => continue,
             }
-            sorted.set(member, score)?;
+            sorted.set(member, before, score)?;
         }
         let reply = match last {
             _ if !self.is_sum => Reply::Int(if self.counts_changed { new + changed } else { new }),

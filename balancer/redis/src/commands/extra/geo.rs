@@ -59,6 +59,7 @@ fn point_reply(point: Point) -> Reply {
 
 fn points_of(rows: &mut RowSet, key: &Bytes, members: &[Bytes]) -> Result<Vec<Option<Point>>, Reply> {
     rows.with_sorted(key, |sorted| {
+        sorted.expect_members(members.len());
         tree::all(members.iter().map(|member| Ok(sorted.score(member)?.map(Point::of)))).map(OpResult::unchanged)
     })
 }

@@ -59,7 +59,7 @@ impl Contents {
             return Ok(match kind {
                 CollectionType::Hash => Self::Hash(HashFields::decode(Fields::Paged(tree), pages, now)?),
                 CollectionType::Set => Self::Set(Fields::Paged(tree)),
-                CollectionType::SortedSet => Self::Sorted(Sorted(tree)),
+                CollectionType::SortedSet => Self::Sorted(tree.into()),
                 CollectionType::List => Self::List(tree),
                 CollectionType::Stream => Self::Stream(tree),
             });
@@ -68,7 +68,7 @@ impl Contents {
         Ok(match kind {
             CollectionType::Hash => Self::Hash(HashFields::decode(Fields::read(items, true)?, pages, now)?),
             CollectionType::Set => Self::Set(Fields::read(items, false)?),
-            CollectionType::SortedSet => Self::Sorted(Sorted::read(items, pages)?),
+            CollectionType::SortedSet => Self::Sorted(Sorted::read(value, pages)?),
             CollectionType::List => Self::List(read_list(items, pages)?),
             CollectionType::Stream => Self::Stream(Tree::new(vec![], pages)),
         })
@@ -102,15 +102,15 @@ impl Contents {
         }
     }
 
-    /// Returns the tree, unless the collection is a flat hash or set.
+    /// Returns the tree, unless the collection is a flat hash, set or sorted set.
     pub(crate) fn tree(&mut self) -> Option<&mut Tree> {
         match self {
             Self::Hash(HashFields { fields: Fields::Flat(_), .. }) | Self::Set(Fields::Flat(_)) => None,
             Self::Hash(HashFields { fields: Fields::Paged(tree), .. })
             | Self::Set(Fields::Paged(tree))
-            | Self::Sorted(Sorted(tree))
             | Self::List(tree)
             | Self::Stream(tree) => Some(tree),
+            Self::Sorted(sorted) => sorted.tree(),
         }
     }
 
@@ -132,6 +132,7 @@ impl Contents {
                 }
             }
             Self::Set(members) => members.all()?.iter().for_each(|(member, _)| value.item(member)),
+            Self::Sorted(sorted) if let Some(value) = sorted.flat_value() => return Ok(value.clone()),
             Self::Sorted(sorted) => {
                 sorted.all()?.iter().for_each(|(member, score)| value.scored(score.number(), member));
             }
@@ -154,7 +155,8 @@ impl Contents {
         }
         let tree = match &mut self {
             Self::Hash(HashFields { fields, .. }) | Self::Set(fields) => fields.make_tree(pages),
-            Self::Sorted(Sorted(tree)) | Self::List(tree) | Self::Stream(tree) => tree,
+            Self::Sorted(sorted) => sorted.make_tree(),
+            Self::List(tree) | Self::Stream(tree) => tree,
         };
         let mut value = kind.tree_prefix();
         tree.store(key, &mut value);

@@ -3,4 +3,5 @@
 pub(crate) mod contents;
 pub(crate) mod expiring;
 pub(crate) mod fields;
+mod flat_scores;
 pub(crate) mod scores;

@@ -173,6 +173,11 @@ impl Tree {
         Ok(value)
     }
 
+    /// Like [`Tree::remove`], in one descent. It rewrites the pages of the key's place even if the key is absent.
+    pub(crate) fn remove_present(&mut self, key: &[u8]) -> Result<(), Reply> {
+        self.change(Place::Key(key), |items, _| items.search(key).into_iter().for_each(|at| items.remove(at..at + 1)))
+    }
+
     /// Inserts an item without a key before an index, or at the end.
     pub(crate) fn insert_at(&mut self, index: usize, value: Bytes) -> Result<(), Reply> {
         self.change(Place::Index(index), |items, at| {
@@ -203,7 +208,10 @@ impl Tree {
     }
 
     fn change<T>(&mut self, place: Place<'_>, change: impl FnOnce(&mut Entries<Item>, usize) -> T) -> Result<T, Reply> {
-        let result = self.source.change(&mut self.root, place, change)?;
+        let result = self.source.change(&mut self.root, place, &mut self.freed, change)?;
+        if self.root.width() == 0 {
+            self.root = Node::default();
+        }
         self.split_root();
         Ok(result)
     }
@@ -390,11 +398,12 @@ impl Source {
         }
     }
 
-    /// Calls `change` with the leaf of a place, and with the index in that leaf. `change` must not remove items.
+    /// Calls `change` with the leaf of a place, and with the index in that leaf.
     fn change<T>(
         &self,
         node: &mut Node,
         place: Place<'_>,
+        freed: &mut Vec<u64>,
         change: impl FnOnce(&mut Entries<Item>, usize) -> T,
     ) -> Result<T, Reply> {
         match node {
@@ -403,10 +412,13 @@ impl Source {
                 let (at, before) = locate(children, place);
                 let place = if let Place::Index(index) = place { Place::Index(index - before) } else { place };
                 let node = self.edit(children.get_mut(at), *height)?;
-                let result = self.change(node, place, change)?;
+                let result = self.change(node, place, freed, change)?;
                 let (count, width) = (node.count(), node.width());
                 children.get_mut(at).count = count;
-                if width > WIDTH_MAX {
+                if count == 0 {
+                    self.free(children.get_mut(at), *height, freed)?;
+                    children.remove(at..at + 1);
+                } else if width > WIDTH_MAX {
                     children.replace(at, |child| child.split(|_, _| 1, WIDTH_MAX * 3 / 4));
                 }
                 Ok(result)
@@ -496,8 +508,8 @@ impl Source {
         value.put_u64(version.stamp);
         node.encode(&mut value);
         let value = value.freeze();
-        // The node is decoded again, because its items may keep large buffers of connections in memory.
-        self.pages.create(version, Page::decode(value.clone(), version).expect("the node was just encoded"));
+        // The items of `node` may keep large buffers of connections in memory.
+        self.pages.create(version, Page::encoded(node, value.clone()));
         self.pages.write(page::page_key(self.id, number), Some(value));
         version
     }

@@ -31,6 +31,11 @@ impl Page {
         Some(Self { node: Node::of_page(value.clone(), version).ok()??, value })
     }
 
+    /// Returns the page of a node that was just encoded at the end of `value`.
+    pub(super) fn encoded(node: &Node, value: Bytes) -> Self {
+        Self { node: node.in_encoding(&value), value }
+    }
+
     /// Returns the size of its row's value.
     pub(crate) fn bytes(&self) -> usize {
         self.value.len()
