@@ -9,7 +9,9 @@
 use crate::cluster::Cluster;
 use shkv_net::call::{self, AttemptError, RetryKind, Span};
 use shkv_net::distance::PeerTime;
+use shkv_net::flow_control::STALL_TIMEOUT;
 use shkv_net::link::{self, CallError, LinkError};
+use shkv_net::local::OutcomeWait;
 use shkv_net::pool::LinksByNode;
 use shkv_net::task::boxed;
 use shkv_net::write_ids::retry_id_of;
@@ -28,7 +30,7 @@ use tokio::time::Instant;
 /// How long one attempt waits for a newer map before it continues with the current one.
 const MAP_TIME_MAX: PeerTime = PeerTime::new(Duration::from_millis(200), 3);
 
-/// Maximum time for which a request waits for a shard that is slow but advances.
+/// Maximum time for which a request waits for a shard that is slow but advances, or for its outcome.
 const PATIENCE_MAX: Duration = Duration::from_secs(60);
 
 /// How the shard of a request is selected.
@@ -63,6 +65,8 @@ pub(crate) struct Request {
     pub(crate) is_tentative: bool,
     /// Whether a batch is not retried if its first attempt meets the locks of another transaction.
     pub(crate) yields_to_locks: bool,
+    /// Extends the retries of a write whose outcome is unknown at the deadline.
+    pub(crate) outcome_wait: Option<Arc<dyn OutcomeWait>>,
     /// Whether its deadline moves while its shard is slow but advances. No client has set that deadline.
     pub(crate) is_patient: bool,
 }
@@ -91,6 +95,7 @@ impl Request {
             client_epoch: Epoch::NONE,
             is_tentative: false,
             yields_to_locks: false,
+            outcome_wait: None,
             is_patient: false,
         }
     }
@@ -286,7 +291,28 @@ fn retry(request: Request, error: CallError, completion: impl Completion) {
     }
     let cluster = completion.cluster().clone();
     let tasks = cluster.tasks.clone();
-    tasks.spawn(boxed(async move { completion.complete(retry_until_done(&cluster, &request, error).await) }));
+    tasks.spawn(boxed(async move { completion.complete(retry_until_known(&cluster, request, error).await) }));
+}
+
+/// Like [`retry_until_done`]. If a write's time ends with an unknown outcome, it goes on while its caller waits.
+async fn retry_until_known(
+    cluster: &Arc<Cluster>,
+    mut request: Request,
+    mut error: CallError,
+) -> Result<Frame, Failure> {
+    loop {
+        let result = retry_until_done(cluster, &request, error).await;
+        let (Err(Failure::Unknown { .. }), Some(wait)) = (&result, &request.outcome_wait) else { return result };
+        let now = Instant::now();
+        // Before the deadline, the shard itself has said that it cannot tell.
+        let has_stalled = now + call::PAUSE_MAX >= request.span(cluster).deadline;
+        let has_time = now < request.received + PATIENCE_MAX && !cluster.stop.is_cancelled();
+        if !(has_stalled && has_time && wait.goes_on()) {
+            return result;
+        }
+        request.deadline = now + STALL_TIMEOUT.get();
+        error = LinkError::Expired.into();
+    }
 }
 
 /// Retries a request whose first attempt has failed.

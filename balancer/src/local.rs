@@ -80,6 +80,7 @@ impl LocalBalancer for Local {
             resolved_at,
             is_tentative,
             yields_to_locks,
+            outcome_wait,
         } = request;
         cluster.metrics.in_flight.inc();
         let completion = LocalCompletion { cluster: cluster.clone(), counted_as, on_response };
@@ -90,6 +91,7 @@ impl LocalBalancer for Local {
             client_epoch: Epoch::NONE,
             is_tentative,
             yields_to_locks,
+            outcome_wait,
             is_patient: self.stage == Stage::Admitted && is_usually_quick,
             ..Request::new(frame, received, deadline, link_index)
         };

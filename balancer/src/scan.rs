@@ -281,6 +281,7 @@ fn request(read: &MultiShardRead, scan: &Scan, shard: ShardId) -> Result<Request
         client_epoch: Epoch::NONE,
         is_tentative: false,
         yields_to_locks: false,
+        outcome_wait: None,
         is_patient: read.is_patient,
     })
 }

@@ -381,6 +381,7 @@ async fn send(cluster: &Arc<Cluster>, frame: Frame, consistency: Consistency) ->
         client_epoch: Epoch::NONE,
         is_tentative: false,
         yields_to_locks: false,
+        outcome_wait: None,
         is_patient: false,
     };
     forward::forward(cluster, &cluster.routes(), request).await

@@ -32,6 +32,7 @@ use shkv_net::distance::PeerTime;
 use shkv_proto::limits::VALUE_BYTES_MAX;
 use shkv_proto::reserved::PREFIX as HIDDEN_PREFIX;
 pub use shkv_proto::reserved::REDIS_DATABASES as DATABASES;
+use std::time::Duration;
 pub use storage::{encoding, import};
 
 /// Maximum number of arguments of a command.
@@ -40,8 +41,10 @@ const ARGUMENTS_MAX: usize = 1 << 20;
 const COMMAND_BYTES_MAX: usize = VALUE_BYTES_MAX + (1 << 20);
 /// Maximum size of an inline command.
 const INLINE_BYTES_MAX: usize = 64 << 10;
-/// Timeout of a command, except those that read or remove all keys ([`commands::databases::LONG_COMMAND_TIMEOUT`]). Clients retry after their own timeout
-/// (go-redis after 3 seconds, redis-py after 5), and a retried `INCR` counts twice, so the balancer has to reply earlier.
+/// Time for which commands wait for a shard that finishes nothing. Clients retry after their own timeout (go-redis after
+/// 3 seconds, redis-py after 5), and a retried `INCR` counts twice, so the balancer has to reply earlier.
 const COMMAND_TIMEOUT: PeerTime = shkv_net::flow_control::STALL_TIMEOUT;
-/// Replaces it for a command that changes the shard map: `SWAPDB`, and the first use of a keyspace.
+/// Time after which a command starts no further work, even if it advances.
+const COMMAND_TIME_MAX: Duration = Duration::from_secs(60);
+/// Replaces [`COMMAND_TIMEOUT`] for a command that changes the shard map: `SWAPDB`, and the first use of a keyspace.
 const MAP_CHANGE_TIMEOUT: PeerTime = COMMAND_TIMEOUT.with_round_trips(28);

@@ -161,7 +161,7 @@ fn large_reads_before_writes_wait_and_hold_no_key() {
 }
 
 #[test]
-fn suspended_writes_end_with_their_connection() {
+fn deferred_writes_end_with_their_connection() {
     let (_data, cluster, value) = start_with_large_values();
     let mut other = Redis::connect(&cluster);
     let mut stream = BufReader::new(connect(&cluster));

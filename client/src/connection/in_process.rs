@@ -77,6 +77,7 @@ impl InProcess {
             resolved_at,
             is_tentative,
             yields_to_locks,
+            outcome_wait: options.outcome_wait.clone(),
         };
         let (sender, receiver) = oneshot::channel();
         self.balancer.send(local, Box::new(move |result| drop(sender.send(result)))); // fails if the caller no longer waits

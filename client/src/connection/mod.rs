@@ -74,6 +74,8 @@ pub struct RequestOptions {
     pub is_tentative: bool,
     /// Whether a batch fails at once if its first attempt meets the locks of another transaction. Only for front ends.
     pub yields_to_locks: bool,
+    /// Extends the retries of a write whose outcome is unknown at the deadline. Only for front ends.
+    pub outcome_wait: Option<Arc<dyn shkv_net::local::OutcomeWait>>,
     /// The kind as which a batch is sent. Only front ends use another one than [`Kind::Batch`].
     pub batch_kind: Kind,
     /// The consistency of reads.
@@ -112,6 +114,7 @@ impl RequestOptions {
             deadline,
             is_tentative: false,
             yields_to_locks: false,
+            outcome_wait: None,
             batch_kind: Kind::Batch,
             consistency: Consistency::Linearizable,
             causal_token: BTreeMap::new(),

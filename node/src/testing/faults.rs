@@ -347,8 +347,12 @@ pub enum Bug {
     UndeclaredKeysNotHeld = platform::FAULT_UNDECLARED_KEYS_NOT_HELD,
     /// A balancer writes keys that another one has claimed.
     ClaimsIgnored = platform::FAULT_CLAIMS_IGNORED,
-    /// Redis writes that bypass the queues of their keys do not keep their place in them.
-    DirectWritesNotHeld = platform::FAULT_DIRECT_WRITES_NOT_HELD,
+    /// Redis writes do not wait for the flush of a client that has disconnected.
+    FlushOvertaken = platform::FAULT_FLUSH_OVERTAKEN,
+    /// A shared round of Redis commands omits the conditions of one of them.
+    SharedConditionIgnored = platform::FAULT_SHARED_CONDITION_IGNORED,
+    /// A Redis pop ends with an unknown outcome although its client still waits.
+    OutcomeNotAwaited = platform::FAULT_OUTCOME_NOT_AWAITED,
     /// A balancer starts all work at once.
     WindowsUnbounded = platform::FAULT_WINDOWS_UNBOUNDED,
     /// Redis writes time out although their shard finishes earlier ones.
@@ -444,7 +448,7 @@ impl Bug {
     pub const OF_BLOCKS: [Self; 3] = [Self::StepSkipsRun, Self::TombstoneDroppedEarly, Self::FilterLacksKey];
 
     /// All bugs.
-    pub const ALL: [Self; 127] = [
+    pub const ALL: [Self; 129] = [
         Self::StepSkipsRun,
         Self::TombstoneDroppedEarly,
         Self::FilterLacksKey,
@@ -541,7 +545,9 @@ impl Bug {
         Self::ExecUnchecked,
         Self::UndeclaredKeysNotHeld,
         Self::ClaimsIgnored,
-        Self::DirectWritesNotHeld,
+        Self::FlushOvertaken,
+        Self::SharedConditionIgnored,
+        Self::OutcomeNotAwaited,
         Self::WindowsUnbounded,
         Self::SlowIsDead,
         Self::NoOverdraft,

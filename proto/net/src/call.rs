@@ -19,8 +19,8 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// Maximum pause between two attempts.
-const PAUSE_MAX: Duration = Duration::from_millis(200);
+/// Maximum pause between two attempts. A call may end this long before its deadline.
+pub const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// Maximum pause while a shard elects a leader: the old one cannot be reached, or the replicas name none or a wrong one. It applies only to
 /// the first [`ELECTION_TRIES_MAX`] attempts, which last longer than an election.
 const ELECTION_PAUSE_MAX: Duration = Duration::from_millis(20);

@@ -168,6 +168,14 @@ pub struct LocalRequest {
     pub is_tentative: bool,
     /// Whether a batch is not retried if its first attempt meets the locks of another transaction.
     pub yields_to_locks: bool,
+    /// If set, a write whose outcome is unknown at its deadline may be retried beyond it.
+    pub outcome_wait: Option<Arc<dyn OutcomeWait>>,
+}
+
+/// A caller that loses something if the outcome of its write stays unknown.
+pub trait OutcomeWait: std::fmt::Debug + Send + Sync {
+    /// Is called whenever the write has stalled. Returns whether to keep retrying it.
+    fn goes_on(&self) -> bool;
 }
 
 /// The changes that [`LocalBalancer::edit_map`] can combine. Each is checked like the admin command of the same name, and returns its

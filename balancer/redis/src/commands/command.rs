@@ -210,6 +210,18 @@ impl Command {
         }
     }
 
+    /// Returns whether it may take something from its rows that only its reply has afterwards.
+    pub(crate) fn takes(&self) -> bool {
+        match self {
+            Self::Get { then, .. } => *then == AfterGet::Remove,
+            Self::Collection(command) => command.pops(),
+            Self::FieldExpiry { op: FieldExpiryOp::Get { .. }, .. }
+            | Self::Stream(StreamCommand::Read(_))
+            | Self::Script(_) => self.writes(),
+            _ => false,
+        }
+    }
+
     /// Returns whether the command may change a row or publish a message.
     pub(crate) fn writes(&self) -> bool {
         match self {

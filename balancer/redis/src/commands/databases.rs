@@ -24,9 +24,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Timeout of FLUSHDB, FLUSHALL, KEYS and DBSIZE, and of counting keys for INFO.
-pub(crate) const LONG_COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
-
 /// A command on all keys of a database, or on two databases.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum DatabaseCommand {
@@ -79,7 +76,7 @@ impl DatabaseCommand {
         match self {
             Self::List(KeyListing::Scan { .. } | KeyListing::Random) | Self::Copy { .. } => COMMAND_TIMEOUT.get(),
             Self::Swap(_) => crate::MAP_CHANGE_TIMEOUT.get(),
-            Self::List(KeyListing::Keys { .. } | KeyListing::Size) | Self::Flush { .. } => LONG_COMMAND_TIMEOUT,
+            Self::List(KeyListing::Keys { .. } | KeyListing::Size) | Self::Flush { .. } => crate::COMMAND_TIME_MAX,
         }
     }
 
@@ -128,7 +125,7 @@ async fn execute(
     transaction: Transaction,
     options: &RequestOptions,
 ) -> Result<Reply, Failure> {
-    Ok(only_reply(executor.execute(transaction, options.clone()).await?))
+    Ok(only_reply(executor.execute(transaction, &options.caller).await?))
 }
 
 fn only_reply(committed: Option<Committed>) -> Reply {
@@ -159,7 +156,7 @@ async fn copy_across(
     };
     // The writes in the key's queue wait for the lock.
     let export = Transaction::of(database, Command::Export { key: from.clone() });
-    let import = match only_reply(executor.read_at_once(export, options.clone()).await?) {
+    let import = match only_reply(executor.read_at_once(export, &options.caller).await?) {
         Reply::Array(ref parts) if let [Reply::Bulk(value), Reply::Int(expires), Reply::Int(lead_ms)] = &parts[..] => {
             let row = Row { value: value.clone(), expires: *expires as u64 };
             Command::Import { key: to.clone(), row, clock_lead_ms: *lead_ms, replaces }

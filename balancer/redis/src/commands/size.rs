@@ -88,6 +88,7 @@ async fn of_range(store: &Store, mut range: Scan, shard: Option<ShardId>, deadli
             resolved_at: None,
             is_tentative: false,
             yields_to_locks: false,
+            outcome_wait: None,
         };
         let (sender, receiver) = oneshot::channel();
         store.balancer().send(request, Box::new(move |result| drop(sender.send(result))));

@@ -6,7 +6,7 @@
 use parking_lot::Mutex;
 use shkv_net::outbox::SharedStream;
 use shkv_net::platform::net::PeerState;
-use shkv_net::platform::{FAULT_DIRECT_WRITES_NOT_HELD, has_fault};
+use shkv_net::platform::{FAULT_FLUSH_OVERTAKEN, has_fault};
 use shkv_net::tls::WriteHalf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -68,7 +68,7 @@ impl DatabaseWrites {
         let earlier = unfinished.iter().take_while(|write| write.connection != connection);
         let related = earlier.filter(|write| write.database.zip(database).is_none_or(|(one, other)| one == other));
         let closed = related.filter(|write| write.stream.inspect(WriteHalf::peer_state) != PeerState::Open);
-        closed.filter(|_| !has_fault(FAULT_DIRECT_WRITES_NOT_HELD)).cloned().collect()
+        closed.filter(|_| !has_fault(FAULT_FLUSH_OVERTAKEN)).cloned().collect()
     }
 }
 

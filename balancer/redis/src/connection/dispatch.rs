@@ -2,34 +2,33 @@
 //!
 //! | stage | owner | what holds |
 //! |---|---|---|
-//! | waiting | the socket, then a [`Segment`] | No deadline runs. Writes that were read keep their place for their keys. |
+//! | waiting | the socket, then a [`Segment`] | Writes that were read keep their place for their keys. |
 //! | admitted | [`Admitted`] | The member has room, and no earlier command can be overtaken. |
-//! | started | [`Pending`](super::pending::Pending) | The deadline runs. The [`Route`] produces exactly one reply for each. |
+//! | started | [`Pending`](super::pending::Pending) | The [`Route`] produces exactly one reply for each. |
 //! | answered | the outbox | The room is free again. |
 //!
 //! Waiting commands are refused if the work in their lane fails as unavailable. They are dropped only if they have
 //! waited long for other clients and their connection was reset meanwhile, or if their client has
 //! [departed](super::departed). Their connection then starts no later one. A started command can be
-//! [deferred](super::large_replies) or [suspended](super::suspending), which frees its room and stops its deadline.
+//! [deferred](super::deferring), which frees its room.
 
-#![expect(clippy::disallowed_methods, reason = "reads the clock: for deadlines")]
+#![expect(clippy::disallowed_methods, reason = "reads the clock: for the start of commands")]
 
 use super::database_writes::DatabaseWrite;
-use super::direct::Writing;
-use super::pending::repeats::StartedReads;
+use super::pending::deferral::StartedReads;
 use super::pending::{Path, Pending};
 use super::route::Route;
 use super::segment::{Entry, PENDING_MAX, Segment};
 use super::server::Server;
-use super::submit::Slot;
+use super::submit::{Sender, Slot};
 use super::waiting_writes::WritePlace;
 use super::{Connection, closing, gets};
-use crate::COMMAND_TIMEOUT;
 use crate::executor::{Request, key_id};
 use crate::resp::reply::Reply;
 use crate::storage::names::Resolved;
 use shkv_net::flow_control::{Admission, Lane, Permit, Resource, WorkClass, WorkSize};
 use shkv_net::platform::net::PeerState;
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -108,7 +107,7 @@ impl Connection {
                     && needs.follows_writes_of().is_none_or(|it| !database_writes.has_abandoned(self.id, it))
                     && self.peer_state() == PeerState::Open
             };
-            let is_next = (!needs.is_write() || is_first_write()) && self.try_follow(&needs);
+            let is_next = (!needs.is_write() || is_first_write()) && self.may_follow(&needs);
             if is_next && let Some(permit) = self.process().flow_control.try_admit(needs.lane, needs.cost) {
                 return Ok(Ok(Admitted { permit, _place: None, database_write }));
             }
@@ -127,14 +126,10 @@ impl Connection {
         }
     }
 
-    /// Returns whether commands may follow the pending ones. If they write, no read is deferred from then on.
-    fn try_follow(&self, needs: &Needs<'_>) -> bool {
-        let mut pending = self.pending.lock();
-        let may_follow = !pending.waits_for_memory() && !pending.is_muted && (needs.may_follow)(&pending);
-        if may_follow && needs.is_write() {
-            pending.forbid_repeats();
-        }
-        may_follow
+    /// Returns whether commands may follow the pending ones.
+    fn may_follow(&self, needs: &Needs<'_>) -> bool {
+        let pending = self.pending.lock();
+        !pending.waits_for_memory() && !pending.is_muted && (needs.may_follow)(&pending)
     }
 
     /// Returns `None` if earlier reads were deferred during the wait.
@@ -159,7 +154,7 @@ impl Connection {
             self.server.database_writes.wait_for_abandoned(self.id, database).await;
         }
         self.wait_until(|pending| pending.waits_for_memory() || (needs.may_follow)(pending)).await;
-        if !self.try_follow(needs) {
+        if !self.may_follow(needs) {
             return Ok(None);
         }
         let is_abandoned = was_held_up && self.peer_state() == PeerState::Reset;
@@ -187,12 +182,11 @@ impl Segment {
             Box::pin(tracker.prepare(self.database)).await;
         }
 
-        let earlier_lane = {
+        let (earlier_lane, reply_bytes) = {
             let mut pending = connection.pending.lock();
-            self.bytes += std::mem::take(&mut pending.recent_reply_bytes);
-            pending.lane()
+            (pending.lane(), std::mem::take(&mut pending.recent_reply_bytes))
         };
-        let (class, cost) = self.work();
+        let (class, cost) = self.work(reply_bytes);
         let size = earlier_lane.map_or(WorkSize::of(class, cost), |_| WorkSize::Continued);
         let writes = self.writes();
         let written_keys = || self.written_keys();
@@ -220,27 +214,25 @@ impl Segment {
         let mut pending = connection.pending.lock();
         let first = pending.begin(self.calls.drain(..), Some(route.path()), self.protocol, now);
         pending.keep_until_answered(first + last_executed as u64, admitted.permit, now);
-        if let Some(reads) = self.last_reads(connection, first, last_executed) {
-            pending.keep_repeatable(reads);
+        if route.path() == Path::Read {
+            pending.keep_repeatable(self.copy_of_reads(connection, first));
         }
         drop(pending);
+        self.send(connection, route, first, now);
         self.bytes = 0;
-        self.send(connection, route, first);
         Ok(())
     }
 
-    /// Returns a copy of the reads behind the last write.
-    fn last_reads(&self, connection: &Connection, first: u64, last_executed: usize) -> Option<StartedReads> {
-        let start = self.entries.iter().rposition(Entry::writes).map_or(0, |last_write| last_write + 1);
-        (start <= last_executed).then(|| StartedReads {
-            first: first + start as u64,
-            entries: self.entries[start..=last_executed].to_vec(),
+    fn copy_of_reads(&self, connection: &Connection, first: u64) -> StartedReads {
+        StartedReads {
+            first,
+            entries: self.entries.clone(),
             database: self.database,
             caller: self.caller.clone(),
             tracker: self.tracker.as_ref().map(Arc::downgrade).unwrap_or_default(),
             is_caching: self.is_caching,
             large_bytes_before: connection.server.large_replies.total_bytes(),
-        })
+        }
     }
 
     /// Returns what may hold up the commands, by the first keys of the first and the last command.
@@ -274,26 +266,34 @@ impl Segment {
         resource.unwrap_or(whole)
     }
 
-    fn send(&mut self, connection: &Arc<Connection>, route: Route, first: u64) {
+    fn send(&mut self, connection: &Arc<Connection>, route: Route, first: u64, now: Instant) {
         let executor = &connection.server.executor;
-        let queue = |requests: Vec<Request>| {
-            executor.submit(requests.into_iter().map(|request| request.in_order_of(connection.id)).collect());
+        let bytes_of_each = self.bytes / self.entries.len();
+        let queue = |requests: Vec<Request>, order: u64| {
+            executor.submit(requests.into_iter().map(|it| it.in_order_of(order).sharing(bytes_of_each)).collect());
         };
         match route {
             Route::Gets(target, routes) => {
                 gets::send(connection, &routes, &target, first, &self.entries);
                 self.entries.clear();
             }
-            Route::Direct(target, write, hold) => {
-                let entries = Vec::from_iter(self.entries.drain(..));
-                Writing { connection: connection.clone(), target, first, entries, hold }.send(write);
-            }
-            Route::Reads => match self.requests(connection, first) {
+            Route::Reads => match self.requests(connection, first, now) {
                 // A read of a contended key waits, so that it sees what blocked clients have taken from an earlier push.
-                requests if requests.iter().any(|it| it.has_key(|key| executor.is_contended(key))) => queue(requests),
+                requests if requests.iter().any(|it| it.follows_writes(|key| executor.is_contended(key))) => {
+                    queue(requests, connection.id);
+                }
                 requests => executor.submit_reads(requests),
             },
-            Route::Queued => queue(self.requests(connection, first)),
+            Route::Queued => queue(self.requests(connection, first, now), connection.id),
+            Route::QueuedByShard(shards) => {
+                let mut by_shard = BTreeMap::<_, Vec<_>>::new();
+                for (shard, request) in shards.into_iter().zip(self.requests(connection, first, now)) {
+                    by_shard.entry(shard).or_default().push(request);
+                }
+                for (shard, requests) in by_shard {
+                    queue(requests, connection.id + (u64::from(shard.0) << 32));
+                }
+            }
         }
     }
 
@@ -310,13 +310,13 @@ impl Segment {
         connection.complete(first, self.entries.drain(..).map(reply_to));
     }
 
-    fn requests(&mut self, connection: &Arc<Connection>, first: u64) -> Vec<Request> {
-        let options = connection.request_options(&self.caller, COMMAND_TIMEOUT.get());
+    fn requests(&mut self, connection: &Arc<Connection>, first: u64, started: Instant) -> Vec<Request> {
         let tracking = self.tracker.as_ref().map(|tracker| (tracker, self.is_caching));
+        let sender = Sender { database: self.database, caller: &self.caller, started, tracking };
         let mut requests = Vec::with_capacity(self.entries.len());
         for (number, entry) in (first..).zip(self.entries.drain(..)) {
-            let request = Slot::request(connection, number, self.database, entry, &options, tracking);
-            requests.extend(request.map(|request| request.behind(connection.clone(), number)));
+            let request = Slot::request(connection, number, entry, &sender);
+            requests.extend(request.map(|request| request.sent_by(connection.clone(), number)));
         }
         requests
     }

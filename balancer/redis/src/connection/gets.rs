@@ -1,23 +1,37 @@
 //! Batches the `GET`s of a pipeline: the rows of one shard are read by one request, of up to [`BATCH_ROWS_MAX`] rows.
 
 use super::Connection;
-use super::direct::Target;
 use super::segment::Entry;
-use super::submit::Slot;
+use super::submit::{Sender, Slot};
+use crate::COMMAND_TIMEOUT;
 use crate::commands::command::{AfterGet, Command};
 use crate::resp::reply::{Reply, wrong_type};
 use crate::storage::encoding::CollectionType;
 use bytes::Bytes;
+use shkv_net::local::LocalRequest;
+use shkv_proto::access::Caller;
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::message::{Consistency, Failure, Get, GetDone, GetMany, GetManyDone, GetManyRow};
 use shkv_proto::route::Routes;
-use shkv_proto::{Frame, Header, Kind, ShardId};
+use shkv_proto::{Epoch, Frame, Header, KeyspaceId, Kind, ShardId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tokio::time::Instant;
 
 /// Maximum number of rows in a request. A batch of this size is sent at once, so that the node processes it while the balancer reads more
 /// commands.
 const BATCH_ROWS_MAX: usize = 64;
+
+/// The database, caller and start of `GET`s.
+#[derive(Clone, Debug)]
+pub(super) struct Target {
+    pub(super) database: usize,
+    pub(super) keyspace: KeyspaceId,
+    /// Epoch of the map in which the keyspace was looked up.
+    pub(super) resolved_at: Epoch,
+    pub(super) caller: Caller,
+    pub(super) started: Instant,
+}
 
 /// Sends the requests of started `GET`s. `first` is the sequence number of the first one.
 pub(super) fn send(connection: &Arc<Connection>, routes: &Routes, target: &Target, mut first: u64, gets: &[Entry]) {
@@ -106,7 +120,17 @@ impl ShardBatch {
             Ok(head) => Frame::new(header, head, Bytes::new()),
             Err(error) => return self.fail(connection, &Failure::malformed(&error)),
         };
-        let request = self.target.request(connection, frame, (Kind::Get, self.rows.len() as u64));
+        let request = LocalRequest {
+            frame,
+            received: self.target.started,
+            deadline: self.target.started + COMMAND_TIMEOUT.get(),
+            link_index: connection.id as usize,
+            counted_as: (Kind::Get, self.rows.len() as u64),
+            resolved_at: Some(self.target.resolved_at),
+            is_tentative: false,
+            yields_to_locks: false,
+            outcome_wait: None,
+        };
         let receiver = connection.clone();
         if self.rows.len() > 1 {
             self.rows.shrink_to_fit(); // the rows stay in memory until the response arrives
@@ -128,7 +152,8 @@ impl ShardBatch {
             Err(Failure::Aborted { .. }) => {
                 let request = |number| {
                     let get = Entry::Command(Command::Get { key: row.key.clone(), then: AfterGet::Keep });
-                    Slot::request(connection, number, self.target.database, get, &self.target.options(), None)
+                    let Target { database, ref caller, started, .. } = self.target;
+                    Slot::request(connection, number, get, &Sender { database, caller, started, tracking: None })
                 };
                 return connection.server.executor.submit((row.first..).take(row.count).filter_map(request).collect());
             }

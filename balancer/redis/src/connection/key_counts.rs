@@ -5,7 +5,6 @@
 
 use crate::DATABASES;
 use crate::cluster::SlotSet;
-use crate::commands::databases::LONG_COMMAND_TIMEOUT;
 use crate::commands::info::DatabaseSize;
 use crate::commands::size;
 use crate::executor::Executor;
@@ -78,7 +77,7 @@ async fn count(counts: watch::Sender<Counts>, executor: Arc<Executor>, started: 
     let mut has_failed = false;
     let routes = executor.store.routes();
     let exists = |database: usize| routes.map().keyspace(DATABASES[database]).is_some();
-    let sizes = sizes(&executor, exists, &RequestOptions::within(LONG_COMMAND_TIMEOUT)).await;
+    let sizes = sizes(&executor, exists, &RequestOptions::within(crate::COMMAND_TIME_MAX)).await;
     for (database, size) in sizes.into_iter().enumerate() {
         match size {
             Some(size) => {

@@ -1,32 +1,21 @@
-//! Makes reads wait whose replies find no memory.
-//!
-//! Admission cannot do that, because the size of a reply is unknown before the read. But a read has no effect. So its
-//! reply is dropped, and it is *deferred*, together with the later reads of its connection. They are repeated in
-//! rounds of known size, as the client reads. A read that a started write follows cannot be repeated, and is
-//! [suspended](super::suspending) instead.
+//! Decides whether there is memory for a large reply. Admission cannot do that, because the size of a reply is unknown
+//! before the read. A command whose reply finds none is [deferred](super::deferring).
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: bounds the wait for memory")]
 
 use super::Connection;
-use super::input::{Input, pipeline_too_long};
 use super::pending::Pending;
-use super::pending::repeats::{StartedReads, round_bytes};
-use super::submit::Slot;
-use crate::COMMAND_TIMEOUT;
-use crate::executor::{ReplySize, stopping};
+use super::pending::deferral::{StartedReads, round_bytes};
+use crate::COMMAND_TIME_MAX;
+use crate::executor::ReplySize;
 use crate::resp::reply::Reply;
-use crate::storage::capacity::EXTRA_TIME_MAX;
 use parking_lot::Mutex;
 use shkv_net::budget::{Budget, Charge, FREE_BYTES};
 use shkv_net::member;
 use shkv_net::memory::Pool;
 use shkv_net::outbox::TAIL_COPY_BYTES_MAX;
-use shkv_net::platform::net::PeerState;
 use shkv_net::response_budget;
 use shkv_proto::limits::OUTBOX_BYTES_SOFT;
-use shkv_proto::message::Failure;
-use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::time::{Instant, timeout_at};
 
@@ -63,12 +52,12 @@ impl LargeReplies {
         self.total_bytes.load(Ordering::Relaxed)
     }
 
-    /// Waits in turn for the memory of a round. Returns `None` if no round has got any for [`EXTRA_TIME_MAX`].
-    async fn reserve(&self, bytes: usize) -> Option<Charge> {
+    /// Waits in turn for the memory of a round. Returns `None` if no round has got any for [`COMMAND_TIME_MAX`].
+    pub(super) async fn reserve(&self, bytes: usize) -> Option<Charge> {
         let began = Instant::now();
         let charge = self.rounds.acquire(bytes).await;
         let progress = self.last_round.lock().map_or(began, |last| last.max(began));
-        timeout_at(progress + EXTRA_TIME_MAX, response_budget::until_not_short()).await.ok()?;
+        timeout_at(progress + COMMAND_TIME_MAX, response_budget::until_not_short()).await.ok()?;
         *self.last_round.lock() = Some(Instant::now());
         Some(charge)
     }
@@ -108,7 +97,8 @@ impl Connection {
             ReplyDecision::Send(reply) => reply.bytes(),
             ReplyDecision::Defer(bytes) => bytes,
         };
-        pending.defer(number, bytes);
+        pending.defer_from(number, bytes);
+        pending.defer(number, None);
         None
     }
 
@@ -118,14 +108,14 @@ impl Connection {
             return ReplyDecision::Defer(round_bytes());
         }
         let bytes = reply.bytes();
-        let is_reserved = pending.take_reserved(number, bytes);
+        // Other reads have been accepted before their commit, or have passed `within_budget`.
+        let is_accepted = pending.repeatable(number).is_none();
+        let is_reserved = is_accepted || pending.take_reserved(number, bytes);
         if bytes <= TAIL_COPY_BYTES_MAX {
             return ReplyDecision::Send(reply); // the number of pending commands is bounded, and so is the sum of small replies
         }
         self.server.large_replies.total_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        // Other reads have passed the executor's gate, or `within_budget`.
-        let is_repeatable = pending.repeatable(number).is_some();
-        if !is_repeatable || is_reserved || self.has_room(pending, ReplySize { bytes, earlier_bytes: 0 }) {
+        if is_reserved || self.has_room(pending, ReplySize { bytes, earlier_bytes: 0 }) {
             ReplyDecision::Send(reply)
         } else {
             ReplyDecision::Defer(bytes)
@@ -149,91 +139,5 @@ impl Connection {
             .is_some_and(|reads| sent_bytes(reads) >= round_bytes() as u64 || response_budget::is_short())
             && pending.may_retry()
             && self.server.store.balancer().readiness().cluster.shards_without_majority.is_empty()
-    }
-
-    /// Repeats the deferred reads until all are answered.
-    pub(super) async fn repeat_deferred_reads(self: Arc<Self>) {
-        let mut memory = None;
-        while let Some(bytes) = self.next_round().await {
-            drop(memory.take());
-            match self.reserve_round(bytes).await {
-                Ok(charge) => {
-                    memory = Some(charge);
-                    let round = self.pending.lock().start_round(bytes);
-                    self.repeat(round);
-                }
-                Err(failure) => {
-                    let errors = self.pending.lock().give_up(&Reply::from_failure(&failure));
-                    self.complete_all(errors);
-                }
-            }
-        }
-        self.completed.notify_one();
-    }
-
-    /// Waits until the client has read most of its replies, and the member has memory for the next ones.
-    ///
-    /// # Errors
-    /// The failure of the commands that wait: the client has left or cannot read, the member stops, or no memory becomes free.
-    pub(super) async fn reserve_round(&self, bytes: usize) -> Result<Charge, Failure> {
-        tokio::select! { // both arms only wait
-            biased;
-            () = self.outbox.peer_progress().deadlocked() => return Err(pipeline_too_long()),
-            () = self.outbox.drained_to(round_bytes() / 2) => {}
-        }
-        self.check_client()?;
-        let began = Instant::now();
-        let memory = self.process().stop.run_until_cancelled(self.server.large_replies.reserve(bytes)).await;
-        self.process().flow_control.record_wait(began.elapsed());
-        self.check_client()?;
-        memory.ok_or_else(stopping)?.ok_or_else(response_budget::exceeded)
-    }
-
-    /// Fails if the connection was reset. Its waiting commands are then dropped, so no later one may start.
-    fn check_client(&self) -> Result<(), Failure> {
-        if self.outbox.is_closed() || self.peer_state() == PeerState::Reset {
-            self.pending.lock().is_muted = true;
-            return Err(response_budget::exceeded());
-        }
-        Ok(())
-    }
-
-    /// Waits until nothing is in flight. Returns the result of [`Pending::plan_round`].
-    async fn next_round(&self) -> Option<usize> {
-        loop {
-            let changed = self.deferral_changed.notified();
-            if let Some(mut pending) = Some(self.pending.lock()).filter(|pending| pending.is_settled()) {
-                return pending.plan_round();
-            }
-            changed.await;
-        }
-    }
-
-    fn repeat(self: &Arc<Self>, reads: StartedReads) {
-        let options = self.request_options(&reads.caller, COMMAND_TIMEOUT.get());
-        let tracker = reads.tracker.upgrade();
-        let tracking = tracker.as_ref().map(|tracker| (tracker, reads.is_caching));
-        let request = |(number, entry)| Slot::request(self, number, reads.database, entry, &options, tracking);
-        self.server.executor.submit_reads((reads.first..).zip(reads.entries).filter_map(request).collect());
-    }
-
-    /// Runs a step of the reader. If reads are deferred, the step may wait for a client that sends its whole pipeline
-    /// before it reads, so this reads ahead.
-    pub(super) async fn reading_ahead<T>(&self, input: &mut Input, step: Pin<&mut impl Future<Output = T>>) -> T {
-        let read_ahead = async {
-            loop {
-                let changed = self.deferral_changed.notified();
-                if self.pending.lock().waits_for_memory() {
-                    break;
-                }
-                changed.await;
-            }
-            Box::pin(input.fill(&self.server.read_ahead, &self.outbox)).await
-        };
-        tokio::select! { // cancel-safe: bytes that were read are in a chunk
-            biased;
-            done = step => done,
-            never = read_ahead => match never {},
-        }
     }
 }

@@ -5,8 +5,8 @@ mod caching;
 pub(crate) mod clients;
 mod closing;
 mod database_writes;
+mod deferring;
 mod departed;
-mod direct;
 mod dispatch;
 mod functions;
 mod gets;
@@ -25,7 +25,6 @@ pub(crate) mod server;
 pub(crate) mod session;
 mod stats;
 mod submit;
-mod suspending;
 pub(crate) mod waiting;
 mod waiting_writes;
 pub(crate) mod watch;
@@ -71,10 +70,10 @@ pub(super) struct Connection {
     pending: Mutex<Pending>,
     /// Notified when a command completes while the reader waits for it.
     completed: Notify,
-    /// Notified when a command completes while others are deferred or suspended.
+    /// Notified when a command completes while others are deferred.
     deferral_changed: Notify,
-    /// Number of the first command that the executor must [suspend](suspending).
-    suspended_from: AtomicU64,
+    /// Number of the first command that the executor must [defer](deferring).
+    deferred_from: AtomicU64,
     /// Id of the connection. It also selects which of the links to a node carries the connection's requests.
     pub(super) id: u64,
     /// Address of the client.
@@ -104,7 +103,7 @@ impl Connection {
             pending: Mutex::default(),
             completed: Notify::new(),
             deferral_changed: Notify::new(),
-            suspended_from: AtomicU64::new(suspending::NONE_SUSPENDED),
+            deferred_from: AtomicU64::new(deferring::NONE_DEFERRED),
             id,
             peer_addr,
             cluster,
@@ -233,18 +232,19 @@ impl Connection {
 
     /// Completes commands, each identified by its sequence number.
     pub(super) fn complete_all(self: &Arc<Self>, replies: impl IntoIterator<Item = (u64, Reply)>) {
-        self.settle(replies.into_iter().map(|(number, reply)| (number, Completion::Final(reply))));
+        self.settle(replies.into_iter().map(|(number, reply)| (number, Completion::Final(reply))), false);
     }
 
     /// Completes commands without an effect, as far as there is [memory](large_replies) for their replies.
     fn complete_reads(self: &Arc<Self>, replies: impl IntoIterator<Item = (u64, Reply)>) {
-        self.settle(replies.into_iter().map(|(number, reply)| (number, Completion::Read(reply))));
+        self.settle(replies.into_iter().map(|(number, reply)| (number, Completion::Read(reply))), false);
     }
 
-    /// Answers or defers commands. Writes the replies that no longer wait for an earlier reply.
-    fn settle(self: &Arc<Self>, completions: impl Iterator<Item = (u64, Completion)>) {
+    /// Answers or defers commands. Writes the replies that no longer wait for an earlier reply, unless another call
+    /// follows at once.
+    fn settle(self: &Arc<Self>, completions: impl Iterator<Item = (u64, Completion)>, is_followed: bool) {
         let mut pending = self.pending.lock();
-        let was_deferring = pending.is_deferring();
+        let was_deferring = pending.waits_for_memory();
         let mut recorder = self.server.recorder();
         let mut is_unavailable = false;
         for (number, completion) in completions {
@@ -254,14 +254,16 @@ impl Connection {
             pending.answer(number, reply);
         }
         drop(recorder); // a client that has its reply finds the command in INFO
-        let starts_deferral = !was_deferring && pending.is_deferring();
-        if is_unavailable && MutexGuard::unlocked(&mut pending, || self.dismiss_if_cut_off()) {
+        let starts_deferral = !was_deferring && pending.waits_for_memory();
+        let dismiss = || self.should_look_elsewhere().then(|| self.disconnect()).is_some();
+        if is_unavailable && MutexGuard::unlocked(&mut pending, dismiss) {
             pending.is_muted = true;
         }
-        let has_next = pending.has_next() && pending.tracker.is_none();
-        if has_next {
+        if pending.has_next() && pending.tracker.is_none() {
             self.append(&mut pending, usize::MAX);
+            pending.has_unwritten = true;
         }
+        let has_next = !is_followed && std::mem::take(&mut pending.has_unwritten);
         let to_send = pending.tracker.clone().filter(|_| pending.has_next() && !pending.has_sender);
         pending.has_sender |= to_send.is_some();
         let (all_answered, is_reading) = (pending.unanswered() == 0, pending.is_reading);
@@ -269,7 +271,7 @@ impl Connection {
         self.notify_deferral(&pending);
         drop(pending);
         if starts_deferral {
-            self.process().tasks.spawn(boxed(self.clone().repeat_deferred_reads()));
+            self.process().tasks.spawn(boxed(self.clone().resume_deferred()));
         }
         if let Some(tracker) = to_send {
             self.process().tasks.spawn(boxed(self.clone().send_tracked_replies(tracker)));
@@ -291,17 +293,13 @@ impl Connection {
         }
     }
 
-    /// Closes the connection if the client should look for another member, and returns whether it has. Clients of
-    /// Sentinel recover from a lost connection, but an error ends a worker of Celery.
-    fn dismiss_if_cut_off(&self) -> bool {
+    /// Returns whether this member is cut off, and the client can find another. Clients of Sentinel recover from a lost
+    /// connection, but an error ends a worker of Celery.
+    fn should_look_elsewhere(&self) -> bool {
         let balancer = self.server.store.balancer();
         let finds_others =
             self.divides_commands() || balancer.directory().get().own.addr(ListenerKind::Sentinel).is_some();
-        let dismisses = finds_others && !balancer.readiness().ready && !self.process().withdraw.is_cancelled();
-        if dismisses {
-            self.disconnect();
-        }
-        dismisses
+        finds_others && !balancer.readiness().ready && !self.process().withdraw.is_cancelled()
     }
 
     /// Moves at most `count` replies to the outbox, in the order of the commands, up to the first command that is not complete.

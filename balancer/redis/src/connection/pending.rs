@@ -1,18 +1,16 @@
 //! The pending commands of one connection. Replies are sent in the order of the commands, and commands take effect in that order. Pure.
 
-pub(super) mod repeats;
-mod suspension;
+pub(super) mod deferral;
 
 use crate::monitoring::{Call, Origin, Recorder};
 use crate::resp::reply::{Protocol, Reply};
 use crate::tracking::{HeldInvalidations, Invalidation, ReplyKeys, Route, Tracker};
-use repeats::{Deferral, StartedReads};
+use deferral::{Deferral, StartedReads};
 use shkv_net::flow_control::{Lane, Permit};
 use shkv_net::response_budget::Share;
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use suspension::Suspension;
 use tokio::time::Instant;
 
 /// How a command is executed. All pending commands of a connection are on the same path.
@@ -35,7 +33,6 @@ struct ReplySlot {
     reply: Option<Reply>,
     call: Call,
     may_write: bool,
-    is_deferred: bool,
     /// Whether the statistics have the command. A read that is repeated counts once.
     is_recorded: bool,
     keys: Option<Box<ReplyKeys>>,
@@ -56,10 +53,9 @@ pub(crate) struct Pending {
     lane: Option<Lane>,
     /// The room of each started segment, with the sequence number of the command whose reply frees it, in order.
     permits: VecDeque<(u64, Permit)>,
-    /// The reads that no started write follows, in order.
+    /// The commands on [`Path::Read`], in order.
     repeatable: VecDeque<StartedReads>,
     deferral: Option<Box<Deferral>>,
-    suspension: Option<Box<Suspension>>,
     /// Bytes of the replies in `slots`.
     bytes: usize,
     /// Bytes of the replies since the last admission. The next replies are probably as large.
@@ -75,6 +71,8 @@ pub(crate) struct Pending {
     pub(crate) has_sender: bool,
     /// Whether the reader is still starting commands. Until it has finished, replies are buffered, so that they are sent in one write.
     pub(crate) is_reading: bool,
+    /// Whether the outbox has replies for which nobody has woken its writer.
+    pub(super) has_unwritten: bool,
     /// Whether the reader waits for a command to complete.
     pub(crate) has_waiter: bool,
     /// Whether no further reply is sent, and no further command starts, because the connection is being closed.
@@ -97,15 +95,7 @@ impl Pending {
         let may_write = path.is_some_and(|path| path != Path::Read);
         for mut call in calls {
             call.started.get_or_insert(now);
-            self.slots.push_back(ReplySlot {
-                protocol,
-                reply: None,
-                call,
-                may_write,
-                is_deferred: false,
-                is_recorded: false,
-                keys: None,
-            });
+            self.slots.push_back(ReplySlot { protocol, reply: None, call, may_write, is_recorded: false, keys: None });
             self.unanswered += 1;
         }
         self.path = path.unwrap_or(self.path);
@@ -117,11 +107,6 @@ impl Pending {
         permit.start(now);
         self.lane = Some(permit.lane());
         self.permits.push_back((last, permit));
-    }
-
-    /// Returns whether commands are deferred or suspended. No command may start until that ends.
-    pub(super) fn waits_for_memory(&self) -> bool {
-        self.deferral.is_some() || self.suspension.is_some()
     }
 
     /// Returns the lane of the last commands, unless all are answered.

@@ -270,9 +270,8 @@ impl Reader {
         }
         let timed_out = blocking.timed_out();
         let interrupt = connection.close.finish.child_token();
-        let executor = connection.server.executor.clone();
         let mut waiting =
-            Box::pin(waiting::wait(blocking, executor, self.session.database, caller, unblock, &interrupt));
+            Box::pin(waiting::wait(blocking, connection.clone(), self.session.database, caller, unblock, &interrupt));
         let reply = loop {
             tokio::select! { // cancel-safe: bytes that were read are in the buffer
                 biased;

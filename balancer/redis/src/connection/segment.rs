@@ -1,6 +1,6 @@
 //! Adjacent commands of a pipeline, which are admitted and started together, and what they cost. Pure.
 
-use crate::commands::command::{AfterGet, Command, Set};
+use crate::commands::command::{AfterGet, Command};
 use crate::commands::evaluate::{as_timed_put, needs_row};
 use crate::executor::{Transaction, key_id};
 use crate::monitoring::Call;
@@ -60,10 +60,6 @@ impl Entry {
         if let Self::Command(Command::Get { key, then: AfterGet::Keep }) = self { Some(key) } else { None }
     }
 
-    pub(super) fn plain_set(&self) -> Option<&Set> {
-        if let Self::Command(command @ Command::Set(set)) = self { (!needs_row(command)).then_some(set) } else { None }
-    }
-
     fn is_small_set(&self) -> bool {
         let Self::Command(command @ Command::Set(set)) = self else { return false };
         class_of(command) == WorkClass::Write && set.key.len() + set.value.len() <= SMALL_SET_BYTES_MAX
@@ -86,14 +82,14 @@ pub(super) struct Segment {
     pub(super) database: usize,
     /// `None` if the replies are not sent.
     pub(super) protocol: Option<Protocol>,
-    /// `None` while tracking is off. Otherwise no command bypasses the executor.
+    /// `None` while tracking is off. Otherwise even `GET`s go through the executor.
     pub(super) tracker: Option<Arc<Tracker>>,
     /// Whether the client may cache what the commands read.
     pub(super) is_caching: bool,
     pub(super) entries: Vec<Entry>,
     /// The record of each entry, until the entries are started.
     pub(super) calls: Vec<Call>,
-    /// Bytes of the commands and replies since the last admission. They include those of an open `MULTI` block.
+    /// Bytes of the commands since the last admission. They include those of an open `MULTI` block.
     pub(super) bytes: usize,
 }
 
@@ -123,9 +119,9 @@ impl Segment {
         keys
     }
 
-    /// Returns the class of its most expensive command, and the cost of all.
-    pub(super) fn work(&self) -> (WorkClass, u64) {
-        let shared = SEGMENT_COST + (self.bytes / COST_BYTES) as u64;
+    /// Returns the class of its most expensive command, and the cost of all, with replies of `reply_bytes`.
+    pub(super) fn work(&self, reply_bytes: usize) -> (WorkClass, u64) {
+        let shared = SEGMENT_COST + ((self.bytes + reply_bytes) / COST_BYTES) as u64;
         self.commands().fold((WorkClass::Read, shared), |(highest, cost), command| {
             let class = class_of(command);
             // Each further key can be a read of the disk.
@@ -150,7 +146,7 @@ mod tests {
     fn keys_of_one_command_cost_as_much_as_gets() {
         let cost = |lines: &[&str]| {
             let entries = lines.iter().map(|line| Entry::Command(parsed(line).unwrap().unwrap())).collect();
-            Segment { entries, ..Segment::default() }.work().1
+            Segment { entries, ..Segment::default() }.work(0).1
         };
         assert_eq!(cost(&["MGET a b c"]), cost(&["GET a", "GET b", "GET c"]));
         assert_eq!(cost(&["EXISTS a b c"]), cost(&["EXISTS a"]) + 2);

@@ -8,11 +8,11 @@ use crate::commands::command::Command;
 use crate::executor::{Committed, Outcome, Request, Transaction};
 use crate::resp::reply::Reply;
 use crate::tracking::{Observation, Tracker};
-use shkv_client::connection::RequestOptions;
 use shkv_net::task::boxed;
 use shkv_proto::access::Caller;
 use shkv_proto::message::{Failure, RefusalCode};
 use std::sync::Arc;
+use tokio::time::Instant;
 
 /// The place of a transaction's reply.
 pub(super) struct Slot {
@@ -26,17 +26,24 @@ pub(super) struct Slot {
     observation: Option<Box<Observation>>,
 }
 
+/// What the commands that start together have in common.
+pub(super) struct Sender<'a> {
+    pub(super) database: usize,
+    pub(super) caller: &'a Caller,
+    pub(super) started: Instant,
+    /// With it comes whether the client may cache what the commands read.
+    pub(super) tracking: Option<(&'a Arc<Tracker>, bool)>,
+}
+
 impl Slot {
-    /// Returns the request of a started command, or answers it if its reply is known. With `tracking` comes whether
-    /// the client may cache what the command reads.
+    /// Returns the request of a started command, or answers it if its reply is known.
     pub(super) fn request(
         connection: &Arc<Connection>,
         number: u64,
-        database: usize,
         entry: Entry,
-        options: &RequestOptions,
-        tracking: Option<(&Arc<Tracker>, bool)>,
+        sender: &Sender<'_>,
     ) -> Option<Request> {
+        let Sender { database, caller, started, tracking } = *sender;
         let writes = entry.writes();
         let is_lookup = matches!(entry, Entry::Command(Command::Get { .. } | Command::GetMany { .. }));
         let (transaction, is_exec) = match entry {
@@ -49,13 +56,20 @@ impl Slot {
         };
         let observation = tracking.map(|(tracker, is_caching)| tracker.observe(&transaction, is_caching));
         let instrument = observation.as_ref().map(|observation| observation.instrument());
-        let caller = options.caller.clone();
-        let slot = Self { connection: connection.clone(), number, is_exec, is_lookup, writes, caller, observation };
-        let mut request = Request::new(transaction, options.clone(), move |outcome| slot.complete(outcome));
+        let slot = Self {
+            connection: connection.clone(),
+            number,
+            is_exec,
+            is_lookup,
+            writes,
+            caller: caller.clone(),
+            observation,
+        };
+        let mut request = Request::new(transaction, caller.clone(), started, move |outcome| slot.complete(outcome));
         if let Some(instrument) = instrument {
             request = instrument(request);
         }
-        Some(request.allowing_parts(!is_exec))
+        Some(request.of_block(is_exec))
     }
 
     fn complete(self, outcome: Outcome) {
@@ -72,13 +86,13 @@ impl Slot {
         if let (Some(observation), Ok(Some(committed))) = (&self.observation, &outcome) {
             self.connection.set_keys(self.number, observation.finish(committed));
         }
-        let Committed { mut replies, messages, .. } = match outcome {
+        let Committed { mut replies, messages, is_followed, .. } = match outcome {
             Ok(Some(committed)) => committed,
             Ok(None) => return self.connection.complete(self.number, [Reply::NullArray]),
-            Err(failure) => return self.send(Reply::from_failure(&failure)),
+            Err(failure) => return self.send(Reply::from_failure(&failure), false),
         };
         if messages.is_empty() {
-            return self.reply(replies);
+            return self.reply(replies, is_followed);
         }
         let (messages, indexes): (Vec<_>, Vec<Option<usize>>) = messages.into_iter().unzip();
         let options = self.connection.request_options(&self.caller, COMMAND_TIMEOUT.get());
@@ -95,20 +109,20 @@ impl Slot {
                 replies[index] =
                     receivers.as_ref().map_or_else(Reply::from_failure, |receivers| Reply::Int(receivers[at]));
             }
-            self.reply(replies);
+            self.reply(replies, false);
         }));
     }
 
-    fn reply(&self, mut replies: Vec<Reply>) {
+    fn reply(&self, mut replies: Vec<Reply>, is_followed: bool) {
         let reply = if self.is_exec { Reply::Array(replies) } else { replies.pop().unwrap_or(Reply::Null) };
         if self.is_lookup {
             self.connection.server.stats.count_lookups(&reply, 1);
         }
-        self.send(reply);
+        self.send(reply, is_followed);
     }
 
-    fn send(&self, reply: Reply) {
+    fn send(&self, reply: Reply, is_followed: bool) {
         let completion = if self.writes { Completion::Final(reply) } else { Completion::Read(reply) };
-        self.connection.settle(std::iter::once((self.number, completion)));
+        self.connection.settle(std::iter::once((self.number, completion)), is_followed);
     }
 }

@@ -3,6 +3,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: polls until a timeout")]
 
+use super::Connection;
 use super::session::not_authenticated;
 use crate::commands::blocking::BlockingCommand;
 use crate::executor::{Executor, Transaction, Waiter};
@@ -36,14 +37,15 @@ impl Drop for WaiterGuard<'_> {
 /// Executes a blocking command. Fails with `NOAUTH` if the client's access token becomes invalid while it blocks.
 /// `unblock` ends the wait early: with its error, or like a timeout. So does `interrupt`, with the result `None`, unless
 /// an attempt in flight succeeds.
-pub(crate) async fn wait(
+pub(super) async fn wait(
     blocking: BlockingCommand,
-    executor: Arc<Executor>,
+    connection: Arc<Connection>,
     database: usize,
     (caller, token_check): (Caller, Option<AccessCheck>),
     mut unblock: oneshot::Receiver<Option<Reply>>,
     interrupt: &CancellationToken,
 ) -> Option<Reply> {
+    let executor = connection.server.executor.clone();
     let deadline = blocking.timeout.map(|timeout| Instant::now() + timeout);
     let ((keys, kind), timed_out, (reply_to, mut reply)) =
         (blocking.awaited(), blocking.timed_out(), oneshot::channel());
@@ -51,6 +53,7 @@ pub(crate) async fn wait(
     let ticket = executor.add_waiter(Waiter {
         transaction,
         caller,
+        client: connection,
         token_check: token_check.clone(),
         keys: keys.clone(),
         kind,

@@ -1,14 +1,15 @@
 //! The requests of a round: reads of rows and pages, and the conditional write of the results.
 
+#![expect(clippy::disallowed_methods, reason = "reads the clock: for deadlines")]
+
 mod isolation;
 mod prefetch;
 mod read_limit;
 mod reads;
 
 use super::Executor;
-use super::deadline::Deadline;
 use super::heavy::Heavy;
-use super::memory::Reservation;
+use super::memory::{FREE_BYTES, Reservation};
 use super::shard_clocks::ShardClocks;
 use super::shared_commits::can_share;
 use super::transaction::{Committed, Request};
@@ -21,6 +22,7 @@ use crate::storage::diff::{change_ops, short_patch, to_expiry};
 use crate::storage::names::{self, Resolved};
 use crate::storage::own_rows::OwnRows;
 use crate::storage::rows::{Row, RowSet, RowState};
+use crate::{COMMAND_TIME_MAX, COMMAND_TIMEOUT, MAP_CHANGE_TIMEOUT};
 use bytes::Bytes;
 use isolation::Isolation;
 pub(super) use isolation::OPTIMISTIC_ROUNDS;
@@ -29,7 +31,7 @@ pub(super) use reads::Loaded;
 use shkv_client::Check;
 use shkv_client::collections::hidden::is_page_row;
 use shkv_client::connection::{Op, RequestOptions};
-use shkv_net::distance::PeerTime;
+use shkv_net::local::OutcomeWait;
 use shkv_net::{agreed_time, platform};
 use shkv_proto::access::Caller;
 use shkv_proto::limits::{BATCH_BYTES_MAX, CHANGE_OPS_MAX};
@@ -40,8 +42,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Minimum timeout of a request. A write that starts just before the deadline would otherwise have an unknown outcome.
-const REQUEST_TIME_MIN: PeerTime = PeerTime::new(Duration::from_millis(300), 4);
 /// Number of keys up to which DEL and MSET are atomic, if the feature level allows large batches.
 const ATOMIC_KEYS_MAX: usize = 100_000;
 /// Maximum size of the values of a commit that is sent as patches. Shards limit the size of the patched values.
@@ -54,7 +54,18 @@ pub(super) struct Access<'a> {
     pub(super) executor: &'a Executor,
     pub(super) memory: Reservation<'a>,
     pub(super) heavy: &'a Heavy,
-    deadline: Deadline,
+    /// When the first request of the round has had its time.
+    pub(super) latest: Instant,
+    /// The time that a request gets for the size of the round.
+    pub(super) size_time: Duration,
+    /// When the last request was started, plus that time.
+    pub(super) requested_at: Option<Instant>,
+    /// Whether the round is [shared](super::sharing), and so uses only rows that are at hand, and only one shard.
+    pub(super) is_shared: bool,
+    /// The keys that were not at hand in such a round.
+    pub(super) missed: Vec<Bytes>,
+    /// Applies to the commit.
+    pub(super) outcome_wait: Option<Arc<dyn OutcomeWait>>,
     database: usize,
     pub(super) resolved: Resolved,
     /// Requests with these options fail once the keyspace was swapped.
@@ -76,19 +87,22 @@ impl<'a> Access<'a> {
     pub(super) async fn open(
         executor: &'a Executor,
         first: &Request,
-        deadline: Deadline,
         memory: Reservation<'a>,
         heavy: &'a Heavy,
     ) -> Result<Self, Failure> {
         let database = first.transaction.database;
-        let options =
-            RequestOptions { deadline: request_deadline(deadline, REQUEST_TIME_MIN.get()), ..first.options.clone() };
+        let options = RequestOptions { caller: first.caller.clone(), ..RequestOptions::within(COMMAND_TIMEOUT.get()) };
         let resolved = names::resolve(&executor.store, database, &options).await?;
         Ok(Self {
             executor,
             memory,
             heavy,
-            deadline,
+            latest: first.started + COMMAND_TIME_MAX,
+            size_time: Duration::ZERO,
+            requested_at: None,
+            is_shared: false,
+            missed: Vec::new(),
+            outcome_wait: None,
             database,
             options: resolved.guard(options),
             own_rows: resolved.keyspace.map(|keyspace| Arc::new(OwnRows::new(resolved.routes.clone(), keyspace))),
@@ -102,26 +116,21 @@ impl<'a> Access<'a> {
         })
     }
 
-    pub(super) fn deadline(&self) -> Deadline {
-        self.deadline
-    }
-
-    /// Returns whether the deadline has passed. Slow reads move it.
-    pub(super) fn is_late(&mut self, now: Instant) -> bool {
-        self.deadline.at() <= now && self.deadline.has_passed(now, self.executor.advancing_until())
-    }
-
-    /// Moves the deadline for this many rows, and for this many bytes besides those that were read.
+    /// Prepares for this many rows, and for this many bytes besides those that were read.
     pub(super) fn allow_size(&mut self, rows: usize, bytes: usize) {
         self.heavy.set(rows, self.read_bytes + bytes);
-        self.deadline.allow_size(rows, self.read_bytes + bytes);
-        self.options.deadline = request_deadline(self.deadline, REQUEST_TIME_MIN.get());
+        self.size_time = self.size_time.max(time_for_size(rows, self.read_bytes + bytes));
     }
 
-    /// Moves the deadline by the time of the evaluations.
-    pub(super) fn set_worked(&mut self, worked: Duration) {
-        self.deadline.worked = worked;
-        self.options.deadline = request_deadline(self.deadline, REQUEST_TIME_MIN.get());
+    /// Returns the options of a request that starts now. The balancer moves its deadline while the shard advances.
+    fn options(&mut self) -> RequestOptions {
+        let deadline = *self.requested_at.insert(Instant::now() + self.size_time) + COMMAND_TIMEOUT.get();
+        RequestOptions { deadline, ..self.options.clone() }
+    }
+
+    /// Like [`Access::options`], for the write that commits the round.
+    fn commit_options(&mut self) -> RequestOptions {
+        RequestOptions { outcome_wait: self.outcome_wait.clone(), ..self.options() }
     }
 
     /// Reserves memory for the rows that were read, and for `bytes` more.
@@ -135,19 +144,18 @@ impl<'a> Access<'a> {
     }
 
     /// Returns the options for hidden rows. The right to a collection's key includes its pages.
-    fn trusted(&self) -> RequestOptions {
-        RequestOptions { caller: Caller::Trusted, ..self.options.clone() }
+    fn trusted(&mut self) -> RequestOptions {
+        RequestOptions { caller: Caller::Trusted, ..self.options() }
     }
 
     /// Returns the keyspace. Creates it at its first write.
     async fn create(&mut self) -> Result<KeyspaceId, Failure> {
         if self.resolved.keyspace.is_none() {
             let store = &self.executor.store;
-            let extra_time = crate::MAP_CHANGE_TIMEOUT.get().saturating_sub(crate::COMMAND_TIMEOUT.get());
-            self.deadline.due += extra_time;
-            self.options.deadline += extra_time;
-            Box::pin(names::create(store, self.database, &self.options)).await?;
-            self.resolved = names::resolve(store, self.database, &self.options).await?;
+            let options =
+                RequestOptions { deadline: Instant::now() + MAP_CHANGE_TIMEOUT.get(), ..self.options.clone() };
+            Box::pin(names::create(store, self.database, &options)).await?;
+            self.resolved = names::resolve(store, self.database, &options).await?;
             self.options = self.resolved.guard(self.options.clone());
         }
         self.resolved.keyspace.ok_or_else(|| Failure::aborted("the keyspace was dropped"))
@@ -161,7 +169,7 @@ impl<'a> Access<'a> {
     ) -> Result<Option<Vec<Committed>>, Failure> {
         let transactions = || requests.iter().map(|request| &request.transaction);
         let count: usize = transactions().map(|transaction| transaction.commands.len()).sum();
-        if count > CHANGE_OPS_MAX || transactions().any(|transaction| !transaction.watched.is_empty()) {
+        if transactions().any(|transaction| !transaction.watched.is_empty()) {
             return Ok(None);
         }
         let commands = || transactions().flat_map(|transaction| &transaction.commands);
@@ -174,13 +182,23 @@ impl<'a> Access<'a> {
                 for op in &ops {
                     self.options.caller.check_key(self.resolved.routes.map(), keyspace, op.key(), true)?;
                 }
-                self.send_batch(keyspace, &ops, REQUEST_TIME_MIN.get()).await?;
+                self.allow_size(ops.len(), ops.iter().filter_map(Op::value).map(Bytes::len).sum());
+                match &ops[..] {
+                    // A single value may exceed the size limit of a batch.
+                    [Op::Put { key, value, .. }] => {
+                        let options = self.commit_options();
+                        self.executor.store.put(keyspace, key, value.clone(), Condition::Always, &options).await?;
+                    }
+                    ops => drop(self.send_batch(keyspace, ops).await?),
+                }
                 vec![Reply::OK; count]
             }
+            _ if count > CHANGE_OPS_MAX || self.is_shared => return Ok(None),
             Command::Remove { keys } if count == 1 && keys.len() > 1 => {
                 let Some(keyspace) = self.resolved.keyspace else { return Ok(None) };
                 let ops = keys.iter().map(|key| Op::Delete { key: key.clone(), condition: Check::Always });
-                vec![Reply::Int(self.write_in_parts(keyspace, ops.collect(), &self.options).await?)]
+                let options = self.commit_options();
+                vec![Reply::Int(self.write_in_parts(keyspace, ops.collect(), options).await?)]
             }
             Command::SetMany { rows, only_absent: false } if count == 1 && rows.len() > ATOMIC_KEYS_MAX => {
                 let ops = rows.iter().map(|(key, value)| Op::Put {
@@ -190,7 +208,8 @@ impl<'a> Access<'a> {
                 });
                 let keyspace = self.create().await?;
                 self.allow_size(rows.len(), rows.iter().map(|(_, value)| value.len()).sum());
-                self.write_in_parts(keyspace, ops.collect(), &self.options).await?;
+                let options = self.commit_options();
+                self.write_in_parts(keyspace, ops.collect(), options).await?;
                 vec![Reply::OK]
             }
             _ => {
@@ -210,11 +229,12 @@ impl<'a> Access<'a> {
     }
 
     /// Sends commands on one row as one `Change` request. Returns `None` if the shard cannot execute them.
-    async fn change_on_shard(&self, key: &Bytes, commands: &[Command]) -> Result<Option<Vec<Reply>>, Failure> {
+    async fn change_on_shard(&mut self, key: &Bytes, commands: &[Command]) -> Result<Option<Vec<Reply>>, Failure> {
         let store = &self.executor.store;
         let Some(keyspace) = self.resolved.keyspace else { return Ok(None) };
         let Some(Changes { ops, values, condition }) = Changes::from_commands(commands) else { return Ok(None) };
-        match store.change(keyspace, key, (&ops, &values), condition, &self.options).await {
+        self.allow_size(ops.len(), values.len());
+        match store.change(keyspace, key, (&ops, &values), condition, &self.commit_options()).await {
             Ok(outcome) => {
                 let replies = change::replies(commands, &outcome.done.results, outcome.values);
                 replies.map(Some).ok_or_else(|| Failure::unknown("the node's response cannot be decoded"))
@@ -226,11 +246,11 @@ impl<'a> Access<'a> {
     }
 
     /// Gives a row a new version without changing it; see [`super::contention`].
-    pub(super) async fn touch(&self, key: &Bytes) {
+    pub(super) async fn touch(&mut self, key: &Bytes) {
         let Some(keyspace) = self.resolved.keyspace else { return };
         let (store, ops) = (&self.executor.store, [ChangeOp::Splice { at: 0, replaced_bytes: 0, value_bytes: 0 }]);
         if let Err(failure) =
-            store.change(keyspace, key, (&ops, &Bytes::new()), Condition::Present, &self.options).await
+            store.change(keyspace, key, (&ops, &Bytes::new()), Condition::Present, &self.options()).await
         {
             tracing::trace!(%failure, "cannot touch a contended row"); // the round may succeed without it
         }
@@ -242,10 +262,10 @@ impl<'a> Access<'a> {
         &self,
         keyspace: KeyspaceId,
         mut ops: Vec<Op>,
-        options: &RequestOptions,
+        mut options: RequestOptions,
     ) -> Result<i64, Failure> {
         keep_last_of_each_key(&mut ops);
-        let (mut rest, mut removed, mut options) = (&ops[..], 0, options.clone());
+        let (mut rest, mut removed) = (&ops[..], 0);
         while !rest.is_empty() {
             let mut bytes = 0;
             let fits = |op: &&Op| {
@@ -259,6 +279,7 @@ impl<'a> Access<'a> {
                 Err(failure) => return Err(Failure::unknown(format!("only some of the keys were written: {failure}"))),
             }
             rest = &rest[count..];
+            options.deadline = Instant::now() + self.size_time + COMMAND_TIMEOUT.get();
             options.resolved_at = None; // the other parts belong to the same keyspace, even if it is swapped now
         }
         Ok(removed)
@@ -275,8 +296,6 @@ impl<'a> Access<'a> {
         let values = rows.states.values().filter(|state| state.is_written).filter_map(|state| state.row.as_ref());
         let bytes = values.map(|row| &row.value).chain(hidden.values().flatten()).map(Bytes::len).sum();
         self.allow_size(rows.states.len() + hidden.len(), bytes);
-        let time_min = REQUEST_TIME_MIN.get() + time_for_size(rows.states.len() + hidden.len(), bytes) / 2;
-        self.options.deadline = request_deadline(self.deadline, time_min);
         let states: Vec<(&Bytes, &RowState)> =
             rows.states.iter().filter(|(_, state)| state.is_read || state.is_written).collect();
         let condition = |state: &RowState| match state.version {
@@ -296,7 +315,7 @@ impl<'a> Access<'a> {
                 _ => Condition::Always,
             };
             let (ops, value) = change_ops(state.before.as_ref().filter(|_| state.is_read), state.row.as_ref());
-            match store.change(keyspace, key, (&ops, &value), condition, &self.options).await {
+            match store.change(keyspace, key, (&ops, &value), condition, &self.commit_options()).await {
                 Err(failure) if self.exemption(&failure, rows, &hidden).is_some() => {} // only a batch can declare its effect
                 outcome => return Ok(outcome?.done.version),
             }
@@ -339,11 +358,11 @@ impl<'a> Access<'a> {
         ops.extend(owners.into_iter().map(|(key, owner)| Op::Check { key, condition: Check::Value(owner) }));
         ops.rotate_left(row_count); // only the last write of a batch has the revision as its version
         ops.extend(checks);
-        let mut done = self.send_batch(keyspace, &ops, time_min).await;
+        let mut done = self.send_batch(keyspace, &ops).await;
         if let Err(failure) = &done
             && let Some(batch_kind) = self.exemption(failure, rows, &hidden)
         {
-            let options = RequestOptions { batch_kind, ..self.trusted() };
+            let options = RequestOptions { batch_kind, caller: Caller::Trusted, ..self.commit_options() };
             done = Box::pin(store.batch(keyspace, &ops, &options)).await.map(|_| None);
         }
         let failed =
@@ -361,8 +380,10 @@ impl<'a> Access<'a> {
         })?;
         rows.pages.cache_created();
         self.executor.new_trees.record(keyspace, hidden.keys());
-        let options = RequestOptions::until(self.options.deadline);
-        if let Err(failure) = Box::pin(self.write_in_parts(keyspace, deletes, &options)).await {
+        if !deletes.is_empty()
+            && let options = RequestOptions::within(self.size_time + COMMAND_TIMEOUT.get())
+            && let Err(failure) = Box::pin(self.write_in_parts(keyspace, deletes, options)).await
+        {
             tracing::debug!(%failure, "unused pages remain until their collection is deleted");
         }
         Ok(version)
@@ -371,17 +392,11 @@ impl<'a> Access<'a> {
     /// Returns the kind in which a failed commit is sent again, because a full keyspace or disk may then admit it.
     fn exemption(&self, failure: &Failure, rows: &RowSet, pages: &BTreeMap<Bytes, Option<Bytes>>) -> Option<Kind> {
         let Failure::Refusal { code: RefusalCode::DiskFull, .. } = failure else { return None };
-        rows.kind_of_commit(pages)
+        rows.kind_of_commit(pages).filter(|_| !self.is_shared) // one client's removals make no room for another's writes
     }
 
-    /// Sends the operations of a commit, and gives them at least `time_min`. Returns the revision of their shard, if
-    /// they have only one.
-    async fn send_batch(
-        &mut self,
-        keyspace: KeyspaceId,
-        ops: &[Op],
-        time_min: Duration,
-    ) -> Result<Option<u64>, Failure> {
+    /// Sends the operations of a commit. Returns the revision of their shard, if they have only one.
+    async fn send_batch(&mut self, keyspace: KeyspaceId, ops: &[Op]) -> Result<Option<u64>, Failure> {
         let Executor { store, shared_commits, .. } = self.executor;
         let shard_of = |op: &Op| match op {
             Op::CheckRange(_) | Op::CheckLock { .. } => None,
@@ -389,6 +404,9 @@ impl<'a> Access<'a> {
         };
         let only_shard =
             ops.first().and_then(shard_of).filter(|first| ops.iter().all(|op| shard_of(op) == Some(*first)));
+        if self.is_shared && only_shard.is_none() {
+            return Err(must_run_alone());
+        }
         // Redis has no versions, so the revisions of further shards are not worth a wait.
         let ends_at_decision = only_shard.is_none();
         // A small commit leaves its retries to the round, which can claim the keys. A large one is too costly to evaluate again.
@@ -396,22 +414,27 @@ impl<'a> Access<'a> {
         let batch_kind = if ends_at_decision { Kind::DecideBatch } else { Kind::Batch };
         // A checked range has changed by the time that a lock in it is released.
         let yields_to_locks = is_small_transaction || ops.iter().any(|op| matches!(op, Op::CheckRange(_)));
-        let mut options = RequestOptions { batch_kind, yields_to_locks, ..self.trusted() };
+        let mut options =
+            RequestOptions { batch_kind, yields_to_locks, caller: Caller::Trusted, ..self.commit_options() };
         if is_small_transaction {
             if let Some(result) = Box::pin(shared_commits.commit(store, keyspace, ops, &options)).await {
                 return result.map(|()| None);
             }
-            self.options.deadline = request_deadline(self.deadline, time_min);
-            options.deadline = self.options.deadline;
+            options.deadline = self.options().deadline;
         }
         let done = store.batch(keyspace, ops, &options).await?;
         Ok(done.revisions.first().filter(|(shard, _)| Some(*shard) == only_shard).map(|(_, revision)| *revision))
     }
 }
 
-/// Returns the operations of commands that are all SETs without a condition, if they have several keys or a time to live,
-/// and are small. Larger ones need the time and the memory that an evaluation reserves.
-pub(crate) fn blind_puts<'a>(commands: impl Iterator<Item = &'a Command>) -> Option<Vec<Op>> {
+/// Returns the failure of a shared round that needs more than such a round may use.
+pub(super) fn must_run_alone() -> Failure {
+    Failure::aborted("the commands cannot share a round")
+}
+
+/// Returns the operations of commands that are all SETs without a condition. Many large ones need the memory that an
+/// evaluation reserves.
+fn blind_puts<'a>(commands: impl Iterator<Item = &'a Command>) -> Option<Vec<Op>> {
     let put = |command: &Command| {
         let Command::Set(set) = command else { return None };
         let key = set.key.clone();
@@ -423,7 +446,8 @@ pub(crate) fn blind_puts<'a>(commands: impl Iterator<Item = &'a Command>) -> Opt
     };
     let mut ops: Vec<Op> = commands.map(put).collect::<Option<_>>()?;
     keep_last_of_each_key(&mut ops);
-    (!matches!(ops[..], [] | [Op::Put { .. }]) && can_share(&ops)).then_some(ops)
+    let bytes = |op: &Op| ROW_STATE_BYTES + op.key().len() + op.value().map_or(0, Bytes::len);
+    (matches!(ops[..], [Op::Put { .. }]) || ops.iter().map(bytes).sum::<usize>() <= FREE_BYTES).then_some(ops)
 }
 
 /// Sorts operations by key, and keeps only the last one of each key.
@@ -431,12 +455,6 @@ fn keep_last_of_each_key(ops: &mut Vec<Op>) {
     ops.reverse();
     ops.sort_by(|a, b| a.key().cmp(b.key()));
     ops.dedup_by(|a, b| a.key() == b.key());
-}
-
-/// Returns the deadline of a request that starts now.
-#[expect(clippy::disallowed_methods, reason = "reads the clock: for deadlines")]
-fn request_deadline(deadline: Deadline, time_min: Duration) -> Instant {
-    deadline.at().max(Instant::now() + time_min)
 }
 
 /// Returns whether a simulation has injected the fault that rows are written without checking their versions.

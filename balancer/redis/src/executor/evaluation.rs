@@ -2,14 +2,14 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: limits the time of a round")]
 
-use super::commit::{Access, Loaded};
+use super::commit::{Access, Loaded, must_run_alone};
 use super::memory::exhausted;
 use super::transaction::{Committed, Request, Transaction};
-use crate::COMMAND_TIMEOUT;
 use crate::commands::command::Command;
-use crate::storage::capacity::{Capacity, EXTRA_TIME_MAX, thread_time, time_for_size};
+use crate::storage::capacity::{Capacity, thread_time, time_for_size};
 use crate::storage::loader::Loader;
 use crate::storage::rows::RowSet;
+use crate::{COMMAND_TIME_MAX, COMMAND_TIMEOUT};
 use shkv_net::platform::worker::Worker;
 use shkv_proto::message::{Failure, RefusalCode};
 use std::sync::Arc;
@@ -65,16 +65,12 @@ pub(super) async fn evaluate(
         access.lend_own_rows(rows);
         let pass = match rows.capacity {
             Capacity::Inline => {
-                let waited = access.executor.pacer.pace().await;
-                if !waited.is_zero() {
-                    access.set_worked(access.deadline().worked + waited);
-                }
+                access.executor.pacer.pace().await;
                 run(requests.iter().map(|it| (&it.transaction, it.seed)), first_us, rows)
             }
             Capacity::Thread | Capacity::Large => {
                 let waits = misses.checked_sub(SPECULATIVE_PASSES).map_or(0, |late| WAITS_MIN << (2 * late).min(20));
-                Box::pin(access.executor.working(requests, run_on_thread(requests, first_us, waits, access, rows)))
-                    .await?
+                Box::pin(run_on_thread(requests, first_us, waits, access, rows)).await?
             }
         };
         access.executor.script_runs.fetch_add(std::mem::take(&mut rows.script_runs), Ordering::Relaxed);
@@ -92,29 +88,24 @@ pub(super) async fn evaluate(
             let failure = Failure::refusal(RefusalCode::BatchLimits, text);
             return if rows.is_encoded { Err(failure) } else { Ok(Evaluated::Aborted(pass.outcomes.len(), failure)) };
         }
+        if access.is_shared {
+            return Err(must_run_alone());
+        }
         drop(pass);
         misses += u32::from(rows.is_incomplete());
         rows.capacity = rows.capacity.max(rows.needed_capacity);
         if misses >= SPECULATIVE_PASSES {
             rows.capacity = rows.capacity.max(Capacity::Thread);
         }
-        if access.is_late(Instant::now()) {
-            return Err(if access.deadline().is_longest() { too_long() } else { out_of_time() });
+        if Instant::now() >= access.latest {
+            let text = format!("the command needs more than {COMMAND_TIME_MAX:?}; nothing was written");
+            return Err(Failure::refusal(RefusalCode::BatchLimits, text));
         }
         if access.load_missing(rows).await? == Loaded::Outdated {
             return Ok(Evaluated::Outdated);
         }
         rows.reset();
     }
-}
-
-fn too_long() -> Failure {
-    let time = COMMAND_TIMEOUT.get() + EXTRA_TIME_MAX;
-    Failure::refusal(RefusalCode::BatchLimits, format!("the command needs more than {time:?}; nothing was written"))
-}
-
-fn out_of_time() -> Failure {
-    Failure::Busy { retry_after_ms: 0, text: "its rows were not read in time".into() }
 }
 
 /// Evaluates requests on a separate thread, and reads up to `waits` rows and pages for it meanwhile.
@@ -126,9 +117,7 @@ async fn run_on_thread(
     rows: &mut RowSet,
 ) -> Result<Pass, Failure> {
     access.reserve(rows, rows.capacity.memory_bytes())?;
-    let (began, worked_before) = (Instant::now(), access.deadline().worked);
-    let _permit =
-        timeout_at(access.deadline().latest(), access.executor.threads.acquire()).await.map_err(|_| exhausted())?;
+    let _permit = timeout_at(access.latest, access.executor.threads.acquire()).await.map_err(|_| exhausted())?;
     let transactions: Vec<_> = requests.iter().map(|request| (request.transaction.clone(), request.seed)).collect();
     let (loader, needs) = Loader::new(waits);
     let mut moved = std::mem::take(rows);
@@ -141,7 +130,6 @@ async fn run_on_thread(
     let mut loaded = Ok(());
     access.heavy.set(0, 0); // each wait is a short step
     while let Some(needed) = worker.next_request().await {
-        access.set_worked(worked_before + began.elapsed());
         loaded = loaded.and(access.load_needed(needed).await);
     }
     let pass;
@@ -153,7 +141,6 @@ async fn run_on_thread(
     access.heavy.set(rows.states.len(), pass.bytes);
     tokio::task::yield_now().await; // the next step is run as that requires
     loaded?;
-    access.set_worked(worked_before + began.elapsed());
     Ok(pass)
 }
 

@@ -7,27 +7,27 @@
 
 use super::commit::{Access, OPTIMISTIC_ROUNDS};
 use super::contention::Contention;
-use super::deadline::Deadline;
 use super::evaluation::{Evaluated, evaluate};
 use super::heavy::Heavy;
 use super::queues::Batch;
-use super::transaction::{Committed, Outcome, Request, Transaction, Watched, WriteObserver, key_id};
+use super::stall::AwaitedOutcome;
+use super::transaction::{Committed, NO_TICKET, Outcome, Request, Transaction, Watched, WriteObserver, key_id};
 use super::turns::{CLAIMED_KEYS_MAX, Claim};
-use super::{Executor, reply_gate, stopping};
-use crate::COMMAND_TIMEOUT;
+use super::{Executor, client, stopping};
 use crate::commands::command::Command;
 use crate::commands::evaluate::{as_timed_put, needs_row};
 use crate::resp::reply::Reply;
 use crate::script::Digest;
-use crate::storage::capacity::Capacity;
+use crate::storage::capacity::{Capacity, time_for_size};
 use crate::storage::encoding::CollectionType;
 use crate::storage::footprint::Footprint;
 use crate::storage::names::Resolved;
 use crate::storage::rows::{Row, RowSet};
 use crate::storage::tree::Pages;
+use crate::{COMMAND_TIME_MAX, COMMAND_TIMEOUT};
 use bytes::Bytes;
-use shkv_net::agreed_time;
 use shkv_net::platform::{self, jitter};
+use shkv_net::{agreed_time, call};
 use shkv_proto::KeyspaceId;
 use shkv_proto::message::{Failure, RefusalCode};
 use std::collections::{BTreeSet, VecDeque};
@@ -44,19 +44,20 @@ const TOUCH_CONFLICTS_MIN: u32 = 4;
 /// Time without a successful round from which a batch claims its keys from other balancers. A claim stops them for about as long.
 const CLAIM_AFTER: Duration = Duration::from_millis(150);
 
-/// A running batch.
+/// Number of rows from which the time of a round counts as the work of its only command.
+const LARGE_ROUND_ROWS: usize = 100;
+
+/// A running batch, or several that share a round.
 pub(super) struct Group {
     executor: Arc<Executor>,
     requests: VecDeque<Request>,
-    /// Ids of the keys that the batch holds.
-    keys: BTreeSet<u64>,
+    /// Ids of the keys that it holds, sorted.
+    keys: Vec<u64>,
+    is_shared: bool,
     /// The row that the last round has written, if that was its only one. It saves the next round a read.
     last_written: Option<WrittenRow>,
     contention: Contention,
-    /// When the batch was started.
-    started: Instant,
-    /// The deadline that its last finished requests have given to the later ones.
-    renewed_due: Option<Instant>,
+    retries: Retries,
     /// When the current round got its memory.
     round_started: Instant,
 }
@@ -71,6 +72,8 @@ struct WrittenRow {
 /// The failed rounds since a request was last finished.
 struct Retries {
     since: Instant,
+    /// The time of the pauses between them, and of their waits for locks. Their own work does not count.
+    waited: Duration,
     conflicts: u32,
     has_met_locks: bool,
     /// The memory that the next round reserves at its start.
@@ -80,10 +83,8 @@ struct Retries {
 
 /// Why a round has committed nothing.
 enum RoundError {
-    /// A row has changed since it was read, or the database was swapped.
-    Conflict,
-    /// Another transaction has locked a row.
-    Locked,
+    /// A row has changed since it was read, or a request was aborted: by a lock, a swap, or one of several shards.
+    Conflict(Option<Failure>),
     /// The round has used keys that another batch holds or waits for. The batch must wait in their queues.
     NotHeld,
     /// The round must start again, with this much memory.
@@ -96,8 +97,10 @@ enum RoundError {
 impl From<Failure> for RoundError {
     fn from(failure: Failure) -> Self {
         match failure {
-            failure if failure.is_locked() => Self::Locked,
-            Failure::Condition { .. } | Failure::Aborted { .. } => Self::Conflict,
+            Failure::Condition { .. } => Self::Conflict(None),
+            failure if failure.is_locked() || matches!(failure, Failure::Aborted { .. }) => {
+                Self::Conflict(Some(failure))
+            }
             failure => Self::Failure(failure),
         }
     }
@@ -105,69 +108,99 @@ impl From<Failure> for RoundError {
 
 impl Retries {
     fn none() -> Self {
-        Self { since: Instant::now(), conflicts: 0, has_met_locks: false, memory_bytes: 0, claim: None }
+        Self {
+            since: Instant::now(),
+            waited: Duration::ZERO,
+            conflicts: 0,
+            has_met_locks: false,
+            memory_bytes: 0,
+            claim: None,
+        }
     }
 }
 
 impl Group {
-    pub(super) fn new(executor: Arc<Executor>, Batch { requests, keys }: Batch) -> Self {
-        let now = Instant::now();
+    pub(super) fn alone(executor: Arc<Executor>, Batch { requests, keys }: Batch) -> Self {
+        let retries = Retries::none();
         Self {
             executor,
             requests,
             keys,
+            is_shared: false,
             last_written: None,
             contention: Contention::default(),
-            started: now,
-            renewed_due: None,
-            round_started: now,
+            round_started: retries.since,
+            retries,
         }
     }
 
-    /// Executes the batch, and then one of the batches that have waited for it, as long as there is one.
+    /// Joins batches. The requests keep the order of their arrival, because scripts may use each other's keys.
+    pub(super) fn of(executor: Arc<Executor>, mut batches: Vec<Batch>) -> Self {
+        if batches.len() == 1 {
+            return Self::alone(executor, batches.remove(0));
+        }
+        let keys = batches.iter().flat_map(|batch| &batch.keys).copied().collect();
+        let mut requests = Vec::with_capacity(batches.iter().map(|batch| batch.requests.len()).sum());
+        batches.into_iter().for_each(|batch| requests.extend(batch.requests));
+        requests.sort_by_key(|request| request.ticket);
+        Self { is_shared: true, ..Self::alone(executor, Batch { requests: requests.into(), keys }) }
+    }
+
+    /// Executes the batch. If just one batch has waited for it, as at a busy key, it goes on with that one.
     pub(super) async fn run(mut self) {
         loop {
+            self.keys.sort_unstable();
             self.run_batch().await;
             let unfinished =
                 Batch { requests: std::mem::take(&mut self.requests), keys: std::mem::take(&mut self.keys) };
-            let mut next = self.executor.release(unfinished, self.renewed_due.take()).into_iter();
-            let Some(batch) = next.next() else { return };
-            (self.requests, self.keys) = (batch.requests, batch.keys);
-            next.for_each(|batch| self.executor.start(batch));
+            let mut next = self.executor.queues.release(unfinished);
+            if self.is_shared || next.len() != 1 {
+                return next.into_iter().for_each(|batch| self.executor.start(batch));
+            }
+            Batch { requests: self.requests, keys: self.keys } = next.remove(0);
+            self.retries = Retries::none();
         }
     }
 
     /// Executes rounds until all requests are finished, or must wait in the queues again.
     async fn run_batch(&mut self) {
-        let (mut count_max, mut retries) = (usize::MAX, Retries::none());
-        self.started = retries.since;
+        let mut count_max = usize::MAX;
         loop {
-            reply_gate::suspend_at_closed_gates(&mut self.requests);
-            self.finish_late_requests(retries.conflicts);
+            client::hand_back_deferred(&mut self.requests);
             let Some(first) = self.requests.front() else { return };
             // A long batch would be cut off within a commit, whose commands would get no reply.
-            if self.executor.store.process().stop.is_cancelled() {
-                self.finish(0, Err(stopping()));
+            let is_stopping = self.executor.store.process().stop.is_cancelled();
+            self.round_started = Instant::now();
+            if is_stopping || self.round_started >= first.started + COMMAND_TIME_MAX {
+                self.finish(0, Err(if is_stopping { stopping() } else { Request::late() }));
                 continue;
             }
             let count = if first.parts.is_some() { 1 } else { self.requests.len().min(count_max) };
-            if retries.conflicts < TOUCH_CONFLICTS_MIN {
+            if self.retries.waited + call::PAUSE_MAX >= COMMAND_TIMEOUT.get() {
+                let text = "its rows were changed, locked or expired in each attempt".into();
+                return self.stall(count, &Failure::Busy { retry_after_ms: 0, text });
+            }
+            if self.retries.conflicts < TOUCH_CONFLICTS_MIN {
                 self.contention.contended = None;
             }
-            match self.round(count, retries.memory_bytes).await {
+            match self.round(count).await {
+                Err(RoundError::Failure(failure)) if Reply::from_failure(&failure).is_unavailable() => {
+                    return self.stall(count, &failure);
+                }
+                _ if self.is_shared => return,
                 Ok(()) => {
                     count_max = count_max.saturating_mul(2);
-                    retries = Retries::none();
+                    self.retries = Retries::none();
                     self.contention.forget_changes();
                 }
                 Err(RoundError::NotHeld) => return,
-                Err(RoundError::Repeat(memory_bytes)) => retries.memory_bytes = memory_bytes,
+                Err(RoundError::Repeat(memory_bytes)) => self.retries.memory_bytes = memory_bytes,
                 // A smaller round reads fewer rows that others may change. A single command on a string has no conflicts at all.
-                Err(error @ (RoundError::Conflict | RoundError::Locked)) => {
-                    retries.has_met_locks |= matches!(error, RoundError::Locked);
-                    retries.conflicts += 1;
-                    count_max = if retries.conflicts > 3 { count.div_ceil(2) } else { count_max };
-                    Box::pin(self.back_off(&mut retries)).await;
+                Err(RoundError::Conflict(aborted)) => {
+                    self.retries.has_met_locks |= aborted.is_some_and(|failure| failure.is_locked());
+                    self.retries.conflicts += 1;
+                    count_max = if self.retries.conflicts > 3 { count.div_ceil(2) } else { count_max };
+                    Box::pin(self.back_off()).await;
                 }
                 Err(RoundError::Aborted(index @ 1.., _)) if self.requests[index].can_split() => count_max = index,
                 // Nothing was written. Smaller rounds find the request that is refused, or stay within the limits of a batch.
@@ -177,125 +210,110 @@ impl Group {
                     | RoundError::Failure(Failure::Refusal { code: RefusalCode::BatchLimits, .. }),
                 ) if self.requests[0].can_split() => {
                     self.requests[0].split();
-                    retries = Retries::none();
+                    self.retries = Retries::none();
                 }
                 Err(RoundError::Aborted(index, failure)) => {
                     self.finish(index, Err(failure));
-                    retries.memory_bytes = 0;
+                    self.retries.memory_bytes = 0;
                 }
                 Err(RoundError::Failure(failure)) => {
                     (0..count).for_each(|_| self.finish(0, Err(failure.clone())));
-                    retries = Retries::none();
+                    self.retries = Retries::none();
                 }
             }
         }
     }
 
-    fn finish_late_requests(&mut self, conflicts: u32) {
-        let now = Instant::now();
-        while let Some(first) = self.requests.front_mut()
-            && first.deadline.at() <= now
-            && first.deadline.has_passed(now, self.executor.advancing_until())
-        {
-            let text = "its rows were changed, locked or expired in each attempt".into();
-            self.finish(
-                0,
-                Err(if conflicts > 0 { Failure::Busy { retry_after_ms: 0, text } } else { Request::late() }),
-            );
-        }
+    /// Fails the `count` requests of a round that has not advanced, and refuses all that wait behind it.
+    fn stall(&mut self, count: usize, failure: &Failure) {
+        // These go first: a client that has its error may send the next command at once.
+        self.executor.refuse_behind(&self.keys);
+        (0..count).for_each(|_| self.finish(0, Err(failure.clone())));
+        self.requests.drain(..).for_each(|request| request.refuse(Request::late()));
     }
 
     /// Waits after a conflict. If retries alone have not helped, makes the other balancers wait instead.
-    async fn back_off(&self, retries: &mut Retries) {
-        if retries.conflicts < 2 {
+    async fn back_off(&mut self) {
+        let Retries { since, conflicts, has_met_locks, .. } = self.retries;
+        if conflicts < 2 {
             return;
         }
         let mut keys = self.contention.keys_to_claim(self.requests[0].transaction.database, CLAIMED_KEYS_MAX);
-        if retries.has_met_locks {
+        if has_met_locks {
             // The locked row is not known, and need not be one that was read.
             keys.extend(self.keys.iter().take(CLAIMED_KEYS_MAX - keys.len()));
         }
-        if retries.since.elapsed() >= CLAIM_AFTER && !keys.is_empty() {
-            tracing::debug!(keys = keys.len(), retries.conflicts, waited = ?retries.since.elapsed(), "claims contended keys");
-            retries.claim = Some(self.executor.turns.claim(&self.executor.store, &keys, self.due()).await);
+        let now = Instant::now();
+        if now - since >= CLAIM_AFTER && !keys.is_empty() {
+            tracing::debug!(keys = keys.len(), conflicts, waited = ?now - since, "claims contended keys");
+            self.retries.claim = Some(self.executor.turns.claim(&self.executor.store, &keys, self.due()).await);
         } else {
-            tokio::time::sleep(jitter(BACKOFF_MAX.min(BACKOFF_MIN * (1 << (retries.conflicts - 2).min(7))))).await;
+            tokio::time::sleep(jitter(BACKOFF_MAX.min(BACKOFF_MIN * (1 << (conflicts - 2).min(7))))).await;
         }
+        self.retries.waited += now.elapsed();
     }
 
     /// Returns the time by which the batch is ordered among those of other balancers.
     fn due(&self) -> Instant {
-        self.requests[0].options.deadline.min(self.started + COMMAND_TIMEOUT.get())
+        self.requests[0].started + COMMAND_TIMEOUT.get()
     }
 
     /// Finishes a request, unless it has another part.
     fn finish(&mut self, index: usize, outcome: Outcome) {
         let Some(mut request) = self.requests.remove(index) else { return };
-        let deadline = request.deadline;
         match request.advance(outcome) {
-            Some(outcome) => {
-                // All requests of a stalled round have waited at once, and their followers for the same shard.
-                if !outcome.as_ref().is_err_and(|failure| Reply::from_failure(failure).is_unavailable()) {
-                    self.delay_followers(&request, deadline.extra_time());
-                }
-                (request.on_done)(outcome);
-            }
-            None => {
-                request.deadline = Deadline::new(Instant::now() + COMMAND_TIMEOUT.get());
-                self.delay_followers(&request, request.deadline.due.saturating_duration_since(deadline.due));
-                self.requests.insert(index, request);
-            }
+            Some(outcome) => (request.on_done)(outcome),
+            None => self.requests.insert(index, Request { started: Instant::now(), ..request }),
         }
     }
 
-    /// Gives the later commands of a request's connection the time that they have waited for it beyond the usual.
-    fn delay_followers(&mut self, request: &Request, time: Duration) {
-        let Some(connection) = request.connection.filter(|_| !time.is_zero()) else { return };
-        let followers = self.requests.iter_mut().filter(|other| other.connection == Some(connection));
-        followers.for_each(|other| other.deadline.due += time);
-        self.executor.queues.delay(connection, time);
+    /// Lets the requests of a shared round that has failed run alone: those that name a missed key, or else all.
+    fn end_sharing(&mut self, missed: &[Bytes]) {
+        let database = self.requests[0].transaction.database;
+        let missed = BTreeSet::from_iter(missed.iter().map(|key| key_id(database, key)));
+        let has_missed = |request: &Request| request.keys.iter().any(|key| missed.contains(key));
+        let is_all = !self.requests.iter().any(has_missed);
+        for request in self.requests.iter_mut().filter(|request| is_all || has_missed(request)) {
+            request.shared_bytes = None;
+        }
     }
 
     /// Executes up to `count` requests, and finishes them.
-    async fn round(&mut self, count: usize, memory_bytes: usize) -> Result<(), RoundError> {
+    async fn round(&mut self, count: usize) -> Result<(), RoundError> {
         let executor = self.executor.clone();
+        let memory_bytes = self.retries.memory_bytes;
         let requests = &self.requests.make_contiguous()[..count];
-        let latest = requests.iter().map(|request| request.deadline).max_by_key(|deadline| deadline.at());
-        let mut deadline = latest.expect("a round is not empty");
-        deadline.allow_size(requests.iter().map(Request::size).sum(), 0);
-        if requests.iter().any(|request| request.transaction.writes())
-            && executor.turns.must_wait(&self.keys, self.due())
-        {
-            Box::pin(executor.turns.wait(&self.keys, self.due(), self.requests[0].deadline.at())).await;
+        let size = requests.iter().map(Request::size).sum();
+        if requests.iter().any(Request::writes) && executor.turns.must_wait(&self.keys, self.due()) {
+            if self.is_shared {
+                self.end_sharing(&[]);
+            } else {
+                let deadline = self.round_started + COMMAND_TIMEOUT.get().saturating_sub(self.retries.waited);
+                Box::pin(executor.turns.wait(&self.keys, self.due(), deadline)).await;
+                self.retries.waited += self.round_started.elapsed();
+            }
             return Err(RoundError::Repeat(memory_bytes));
         }
-        self.round_started = Instant::now();
-        let reserving = executor.memory.reserve(memory_bytes, deadline.latest());
-        let memory = if memory_bytes == 0 {
-            reserving.await?
-        } else {
-            let memory = Box::pin(executor.working(self.requests.make_contiguous(), reserving)).await?;
-            deadline.worked += std::mem::replace(&mut self.round_started, Instant::now()).elapsed();
-            memory
-        };
+        let memory = executor.memory.reserve(memory_bytes, self.requests[0].started + COMMAND_TIME_MAX).await?;
+        if memory_bytes > 0 {
+            self.round_started = Instant::now();
+        }
         let heavy = Heavy::default();
-        heavy.set(self.keys.len(), 0);
-        let mut access = Access::open(&executor, &self.requests[0], deadline, memory, &heavy).await?;
+        let mut access =
+            Access::open(&executor, &self.requests[0], memory, &heavy).await.inspect_err(|_| self.end_sharing(&[]))?;
+        access.is_shared = self.is_shared;
+        access.allow_size(size, 0);
         let result = {
             let execution = std::pin::pin!(self.execute(count, &mut access));
             heavy.run(execution).await
         };
-        if result.is_err() {
-            self.share_extra_time(count, access.deadline());
-            self.requests[0].unlocked_failures += access.isolation.failures;
+        let Err(error) = result else { return Ok(()) };
+        self.end_sharing(&access.missed);
+        self.requests[0].unlocked_failures += access.isolation.failures;
+        if let (RoundError::Conflict(Some(_)), Some(requested_at)) = (&error, access.requested_at) {
+            self.retries.waited += requested_at.elapsed();
         }
-        result.map_err(|error| access.memory.lacking().map_or(error, RoundError::Repeat))
-    }
-
-    /// Records the extra time of a round in its first `count` requests.
-    fn share_extra_time(&mut self, count: usize, deadline: Deadline) {
-        let requests = self.requests.iter_mut().take(count);
-        requests.for_each(|request| request.deadline = request.deadline.with_extra_time_of(deadline));
+        Err(access.memory.lacking().map_or(error, RoundError::Repeat))
     }
 
     async fn execute(&mut self, count: usize, access: &mut Access<'_>) -> Result<(), RoundError> {
@@ -309,8 +327,8 @@ impl Group {
             self.finish(index, Ok(None));
             return Ok(());
         }
-        if let Some(index) = reply_gate::find_departed(requests).await {
-            self.finish(index, Err(reply_gate::abandoned()));
+        if let Some(index) = client::find_departed(requests).await {
+            self.finish(index, Err(client::abandoned()));
             return Ok(());
         }
         // Blocks that only read are validated like MGET, so writers cannot make them start again.
@@ -321,16 +339,17 @@ impl Group {
             reads_blocks || requests.iter().any(|request| request.transaction.is_read_of_several_keys());
         if let Some(committed) = access.read_strings(requests).await? {
             let outcomes = vec![Some(committed)];
-            check_gates(requests, &outcomes)?;
-            self.finish_all(outcomes, access.deadline(), std::iter::empty());
+            check_replies(requests, &outcomes)?;
+            self.finish_all(outcomes, access, std::iter::empty());
             return Ok(());
         }
+        access.outcome_wait = AwaitedOutcome::of(&self.executor, requests, &self.keys);
         if let Some(committed) = access.write_without_reading(requests).await? {
             let mut written = Vec::new();
-            requests
-                .iter()
-                .for_each(|request| request.transaction.each_key(|key| written.push((key_id(database, key), None))));
-            self.finish_all(committed.into_iter().map(Some).collect(), access.deadline(), written.into_iter());
+            for request in if executor.waiters.count() > 0 { requests } else { &[] } {
+                request.transaction.each_key(|key| written.push((key_id(database, key), None)));
+            }
+            self.finish_all(committed.into_iter().map(Some).collect(), access, written.into_iter());
             return Ok(());
         }
 
@@ -340,12 +359,12 @@ impl Group {
             Box::pin(access.touch(&key)).await;
         }
         if requests[0].unlocked_failures >= OPTIMISTIC_ROUNDS {
-            Box::pin(access.lock()).await?;
+            Box::pin(access.lock(self.retries.since.elapsed())).await?;
         }
         let pages = Pages::with_cache(executor.cache.clone(), access.resolved.keyspace);
         let mut rows = RowSet::new(agreed_time::now_ms(), 0, pages);
         rows.database = database;
-        rows.caller = requests[0].options.caller.clone();
+        rows.caller = requests[0].caller.clone();
         rows.footprint = requests.iter().any(|request| request.needs_footprint).then(Footprint::default);
         let mut keys = rows_to_read(requests, &access.resolved);
         // The clock of the shard comes with a read, so the last row is reused only by commands that need no clock.
@@ -378,7 +397,7 @@ impl Group {
             Evaluated::Outdated => {
                 self.hold(&rows)?;
                 self.contention.record(&rows);
-                return Err(RoundError::Conflict);
+                return Err(RoundError::Conflict(None));
             }
         };
         match script {
@@ -395,10 +414,10 @@ impl Group {
             return Ok(()); // only a conditional write proves that the reused row is current; the next round reads it
         }
         // The reads may have been slow, or this process frozen. The next round omits the request.
-        if reply_gate::find_departed(requests).await.is_some() {
+        if client::find_departed(requests).await.is_some() {
             return Err(RoundError::Repeat(0));
         }
-        check_gates(requests, &outcomes)?;
+        check_replies(requests, &outcomes)?;
         // Rows that a command has not named, as with the patterns of SORT, were read later than the others.
         let needs_snapshot = (!reads_blocks
             && requests[..outcomes.len()].iter().any(|request| request.transaction.needs_snapshot()))
@@ -407,6 +426,11 @@ impl Group {
         for (request, _) in requests.iter().zip(&outcomes).filter(|(_, outcome)| outcome.is_some()) {
             access.keep_missing(&request.transaction.watched);
         }
+        if self.is_shared && platform::has_fault(platform::FAULT_SHARED_CONDITION_IGNORED) {
+            let unchecked = |key: &Bytes| rows.states.get_mut(key).into_iter().for_each(|state| state.is_read = false);
+            requests[0].transaction.each_key(unchecked);
+        }
+        let held_before = self.keys.len();
         let mut version = None;
         if is_written
             || access.isolation.needs_commit()
@@ -419,6 +443,10 @@ impl Group {
                 && executor.turns.must_wait(&self.keys, self.due())
             {
                 return Err(RoundError::Repeat(0));
+            }
+            if access.outcome_wait.is_some() && self.keys.len() > held_before {
+                access.outcome_wait =
+                    AwaitedOutcome::of(&self.executor, &self.requests.make_contiguous()[..count], &self.keys);
             }
             observer.iter().for_each(|observer| observer.before_commit(database, &rows));
             version = access.commit(&rows).await.inspect_err(|_| {
@@ -433,7 +461,7 @@ impl Group {
             let kind = state.row.as_ref().and_then(|row| CollectionType::of(&row.value));
             (key_id(database, key), kind.map(|kind| (kind, state.items.unwrap_or(usize::MAX))))
         });
-        self.finish_all(outcomes, access.deadline(), written);
+        self.finish_all(outcomes, access, written);
         if let (Some(keyspace), Some(version), 1) = (access.resolved.keyspace, version, rows.states.len())
             && let Some((key, state)) = rows.states.pop_first()
         {
@@ -447,31 +475,32 @@ impl Group {
     fn finish_all(
         &mut self,
         mut outcomes: Vec<Option<Committed>>,
-        deadline: Deadline,
+        access: &Access<'_>,
         written: impl Iterator<Item = (u64, Option<(CollectionType, usize)>)>,
     ) {
-        let now = Instant::now();
         if let [Some(only)] = &mut outcomes[..]
-            && deadline.is_large()
+            && access.size_time >= time_for_size(LARGE_ROUND_ROWS, 0)
         {
-            only.work = now - self.round_started;
+            only.work = self.round_started.elapsed();
         }
         if self.requests[0].parts.is_some() {
-            self.share_extra_time(1, deadline);
             return self.finish(0, Ok(outcomes.into_iter().next().flatten()));
         }
-        let finished: Vec<Request> = self.requests.drain(..outcomes.len()).collect();
-        let due = *self.renewed_due.insert(now + COMMAND_TIMEOUT.get());
-        if !self.requests.is_empty() {
-            self.requests.iter_mut().for_each(|request| request.deadline.renew(Some(due)));
-            self.executor.queues.renew(&self.keys, due);
+        for next in 1..outcomes.len() {
+            let connection = self.requests[next].connection;
+            let is_prompt = outcomes[next].as_ref().is_some_and(|committed| committed.messages.is_empty());
+            if let Some(committed) = &mut outcomes[next - 1] {
+                committed.is_followed =
+                    is_prompt && connection.is_some() && connection == self.requests[next - 1].connection;
+            }
         }
         // Waiters that were served must not be woken. The others are queued before a writer gets its reply and can send its next command.
-        let (attempts, others): (Vec<_>, Vec<_>) =
-            finished.into_iter().zip(outcomes).partition(|(request, _)| request.is_attempt);
-        attempts.into_iter().for_each(|(request, outcome)| (request.on_done)(Ok(outcome)));
+        let mut others = Vec::with_capacity(outcomes.len());
+        for (Request { is_attempt, on_done, .. }, outcome) in self.requests.drain(..outcomes.len()).zip(outcomes) {
+            if is_attempt { on_done(Ok(outcome)) } else { others.push((on_done, outcome)) }
+        }
         self.executor.wake(written);
-        others.into_iter().for_each(|(request, outcome)| (request.on_done)(Ok(outcome)));
+        others.into_iter().for_each(|(on_done, outcome)| on_done(Ok(outcome)));
     }
 
     /// Holds all keys that an evaluation has used, including undeclared keys of scripts. Returns whether it has added any.
@@ -479,23 +508,27 @@ impl Group {
         let first = &mut self.requests[0];
         let used = rows.states.iter().filter(|(_, state)| state.is_read || state.is_written);
         let ids = used.map(|(key, _)| key_id(first.transaction.database, key));
-        let undeclared: Vec<u64> = ids.filter(|id| !self.keys.contains(id)).collect();
+        let undeclared = Vec::from_iter(BTreeSet::from_iter(ids.filter(|id| self.keys.binary_search(id).is_err())));
         if undeclared.is_empty() || platform::has_fault(platform::FAULT_UNDECLARED_KEYS_NOT_HELD) {
             return Ok(false);
         }
         // If the batch has to wait later, it keeps its place in these queues, too. The other requests follow the first one.
-        first.add_keys(&undeclared);
-        if self.executor.queues.try_hold(&mut self.keys, &undeclared, first.ticket) {
-            Ok(true)
-        } else {
-            Err(RoundError::NotHeld)
+        // In a shared round it is not known whose keys they are, so it overtakes no waiting request.
+        if !self.is_shared {
+            first.add_keys(&undeclared);
         }
+        if !self.executor.queues.try_hold(&undeclared, if self.is_shared { NO_TICKET } else { first.ticket }) {
+            return Err(RoundError::NotHeld);
+        }
+        self.keys.extend(undeclared);
+        self.keys.sort();
+        Ok(true)
     }
 }
 
-/// Ends a round before its commit if a reply finds no memory. The next round omits the suspended requests.
-fn check_gates(requests: &[Request], outcomes: &[Option<Committed>]) -> Result<(), RoundError> {
-    if reply_gate::accept_all(requests, outcomes) { Ok(()) } else { Err(RoundError::Repeat(0)) }
+/// Ends a round before its commit if a reply finds no memory. The next round omits the deferred requests.
+fn check_replies(requests: &[Request], outcomes: &[Option<Committed>]) -> Result<(), RoundError> {
+    if client::accept_all(requests, outcomes) { Ok(()) } else { Err(RoundError::Repeat(0)) }
 }
 
 /// Returns the keys whose rows the requests are known to need, sorted.

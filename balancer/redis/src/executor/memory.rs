@@ -10,7 +10,7 @@ use shkv_proto::message::Failure;
 use tokio::time::{Instant, timeout_at};
 
 /// Memory that a round may use without a reservation.
-const FREE_BYTES: usize = 1 << 20;
+pub(super) const FREE_BYTES: usize = 1 << 20;
 /// Maximum reservation from the shared memory. A round that needs more is *large*, and is bounded by the limits of a transaction.
 const SHARE_BYTES_MAX: usize = 48 << 20;
 

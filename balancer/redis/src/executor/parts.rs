@@ -35,7 +35,7 @@ impl Request {
     pub(super) fn can_split(&self) -> bool {
         match (&self.parts, &self.transaction.commands[..]) {
             (Some(parts), _) => parts.count_max > 1,
-            (None, [Command::Collection(command)]) => self.allows_parts && command.first_part(1).is_some(),
+            (None, [Command::Collection(command)]) => !self.is_block && command.first_part(1).is_some(),
             (None, _) => false,
         }
     }
@@ -84,18 +84,14 @@ impl Request {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::command::tests::parsed;
-    use crate::executor::Transaction;
+    use crate::executor::transaction::request_of;
     use crate::resp::reply::wrong_type;
-    use shkv_client::connection::RequestOptions;
-    use std::time::Duration;
 
     #[test]
     fn any_error_after_the_first_part_is_an_unknown_outcome() {
         let assert_unknown = |outcome: Outcome| assert!(matches!(outcome, Err(Failure::Unknown { .. })));
         let replied = |reply| Ok(Some(Committed { replies: vec![reply], ..Committed::default() }));
-        let transaction = Transaction::of(0, parsed("LREM list 0 item").unwrap().unwrap());
-        let mut request = Request::new(transaction, RequestOptions::within(Duration::ZERO), assert_unknown);
+        let mut request = request_of("LREM list 0 item", assert_unknown);
         request.split();
         assert!(request.advance(replied(Reply::Int(PART_ITEMS_MAX as i64))).is_none());
         assert_unknown(request.advance(replied(wrong_type())).unwrap());

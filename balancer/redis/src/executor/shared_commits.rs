@@ -10,8 +10,10 @@
 use parking_lot::Mutex;
 use shkv_client::connection::{Op, RequestOptions};
 use shkv_client::store::Store;
+use shkv_net::local::OutcomeWait;
 use shkv_proto::message::Failure;
 use shkv_proto::{Epoch, KeyspaceId};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
@@ -47,11 +49,23 @@ struct State {
 #[derive(Debug)]
 struct WaitingRound {
     ticket: u64,
-    /// Its keyspace, and the epoch of the map in which it has looked that up. Only equal ones share a commit.
-    target: (KeyspaceId, Option<Epoch>),
+    /// Its keyspace, the epoch of the map in which it has looked that up, and whether it awaits its outcome. Only equal
+    /// ones share a commit.
+    target: (KeyspaceId, Option<Epoch>, bool),
+    outcome_wait: Option<Arc<dyn OutcomeWait>>,
     ops: Vec<Op>,
     deadline: Instant,
     outcome: oneshot::Sender<SharedOutcome>,
+}
+
+/// The rounds of a commit that await its outcome.
+#[derive(Debug)]
+struct AnyWait(Vec<Arc<dyn OutcomeWait>>);
+
+impl OutcomeWait for AnyWait {
+    fn goes_on(&self) -> bool {
+        self.0.iter().filter(|wait| wait.goes_on()).count() > 0 // each must learn of the stall
+    }
 }
 
 /// The result of a round; `None` if nothing was written, and the round must commit alone.
@@ -79,7 +93,7 @@ impl SharedCommits {
         options: &RequestOptions,
     ) -> SharedOutcome {
         let (sender, mut outcome) = oneshot::channel();
-        let target = (keyspace, options.resolved_at);
+        let target = (keyspace, options.resolved_at, options.outcome_wait.is_some());
         let ticket = {
             let mut state = self.state.lock();
             if state.paused_until.is_some_and(|until| Instant::now() < until) {
@@ -88,7 +102,15 @@ impl SharedCommits {
             state.next_ticket += 1;
             let ticket = state.next_ticket;
             let deadline = options.deadline;
-            state.waiting.push(WaitingRound { ticket, target, ops: ops.to_vec(), deadline, outcome: sender });
+            let outcome_wait = options.outcome_wait.clone();
+            state.waiting.push(WaitingRound {
+                ticket,
+                target,
+                outcome_wait,
+                ops: ops.to_vec(),
+                deadline,
+                outcome: sender,
+            });
             ticket
         };
         let stopped = |_| Some(Err(Failure::unknown("the balancer is shutting down")));
@@ -119,7 +141,9 @@ impl SharedCommits {
         let counts: Vec<usize> = rounds.iter().map(|round| round.ops.len()).collect();
         let ops: Vec<Op> = rounds.iter_mut().flat_map(|round| std::mem::take(&mut round.ops)).collect();
         let deadline = rounds.iter().map(|round| round.deadline).fold(options.deadline, Instant::max);
-        let options = RequestOptions { deadline, is_tentative: rounds.len() > 1, ..options.clone() };
+        let waits = AnyWait(rounds.iter().filter_map(|round| round.outcome_wait.clone()).collect());
+        let outcome_wait = (!waits.0.is_empty()).then(|| Arc::new(waits) as _);
+        let options = RequestOptions { deadline, outcome_wait, is_tentative: rounds.len() > 1, ..options.clone() };
         let started = Instant::now();
         let result = store.batch(rounds[0].target.0, &ops, &options).await.map(drop);
         if !matches!(result, Ok(()) | Err(Failure::Condition { .. })) {

@@ -20,6 +20,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use shkv_client::connection::RequestOptions;
 use shkv_net::{agreed_time, platform};
+use shkv_proto::access::Caller;
 use shkv_proto::merge::Row;
 use shkv_proto::message::{Failure, Scan};
 use shkv_proto::{KeyspaceId, keys};
@@ -263,7 +264,7 @@ impl Sweep<'_> {
         let mut limit = RECLAIMED_FIELDS_MAX;
         for _ in 0..RECLAIM_TRANSACTIONS_MAX {
             let command = Command::FieldExpiry { key: key.clone(), op: FieldExpiryOp::Reclaim { count_max } };
-            match self.executor.execute(Transaction::of(database, command), options()).await {
+            match self.executor.execute(Transaction::of(database, command), &Caller::Trusted).await {
                 Ok(Some(committed)) if committed.replies == [Reply::Int(count_max as i64)] => {
                     count_max = (2 * count_max).min(limit);
                 }

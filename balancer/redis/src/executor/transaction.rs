@@ -1,21 +1,21 @@
 //! Transactions, their requests and their results.
 
-use super::deadline::Deadline;
+use super::client::Client;
 use super::parts::Parts;
-use super::reply_gate::ReplyGate;
 use crate::commands::command::Command;
 use crate::resp::reply::Reply;
 use crate::storage::footprint::Footprint;
 use crate::storage::rows::{Message, RowSet};
 use bytes::Bytes;
 use rand::RngExt;
-use shkv_client::connection::RequestOptions;
 use shkv_net::platform;
+use shkv_proto::access::Caller;
 use shkv_proto::hashing::key_hash;
 use shkv_proto::message::Failure;
 use shkv_proto::{Epoch, KeyspaceId, ShardId};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// A key that the client watches with `WATCH`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -87,6 +87,8 @@ pub(crate) struct Committed {
     pub(crate) footprint: Option<Box<Footprint>>,
     /// The time that the transaction has caused itself: that of its evaluation, or of its round if it is large.
     pub(crate) work: Duration,
+    /// Whether the next request of its connection is answered right afterwards.
+    pub(crate) is_followed: bool,
 }
 
 /// Receives the commits that have only the writes of one connection.
@@ -112,17 +114,19 @@ pub(super) const NO_TICKET: u64 = u64::MAX;
 /// A transaction that waits for its execution.
 pub(crate) struct Request {
     pub(super) transaction: Transaction,
-    /// The caller, and the deadline that it has set.
-    pub(super) options: RequestOptions,
-    pub(super) deadline: Deadline,
+    pub(super) caller: Caller,
+    /// When it was started. It gets no round later than [`crate::COMMAND_TIME_MAX`] after that.
+    pub(super) started: Instant,
     /// Its place in the queues; [`NO_TICKET`] if it has not been queued.
     pub(super) ticket: u64,
     /// Seed of its random selections. All its evaluations select the same, and so need the same rows.
     pub(super) seed: u64,
     /// Id of the queue of its connection, if it is ordered by one.
     pub(super) connection: Option<u64>,
-    /// Whether it need not be atomic if it removes too much for one transaction.
-    pub(super) allows_parts: bool,
+    /// Its size, while it may [share](super::sharing) a round with unrelated requests.
+    pub(super) shared_bytes: Option<usize>,
+    /// Whether it is a `MULTI` block, which is atomic at any size.
+    pub(super) is_block: bool,
     pub(super) parts: Option<Box<Parts>>,
     /// Number of its failed rounds that a lock of the database might have saved.
     pub(super) unlocked_failures: u32,
@@ -133,8 +137,10 @@ pub(crate) struct Request {
     /// Whether the outcome must have a [`Footprint`], so that the commands have to be evaluated in the balancer.
     pub(super) needs_footprint: bool,
     pub(super) write_observer: Option<Arc<dyn WriteObserver>>,
-    /// The gate that it must pass, and its number there.
-    pub(super) gate: Option<(Arc<dyn ReplyGate>, u64)>,
+    /// The connection that waits for the outcome.
+    pub(super) client: Option<Arc<dyn Client>>,
+    /// Its number there, if it can be deferred.
+    pub(super) number: Option<u64>,
     /// Receives the outcome. It must not block.
     pub(super) on_done: Box<dyn FnOnce(Outcome) + Send + Sync>,
 }
@@ -142,38 +148,52 @@ pub(crate) struct Request {
 impl Request {
     pub(crate) fn new(
         transaction: Transaction,
-        options: RequestOptions,
+        caller: Caller,
+        started: Instant,
         on_done: impl FnOnce(Outcome) + Send + Sync + 'static,
     ) -> Self {
         let mut keys = Vec::with_capacity(2);
         transaction.each_key(|key| keys.push(key_id(transaction.database, key)));
         keys.sort_unstable();
         keys.dedup();
-        // Queueing a large request takes time, too.
-        let mut deadline = Deadline::new(options.deadline);
-        deadline.allow_size(keys.len().max(transaction.commands.len()), 0);
         Self {
             transaction,
-            deadline,
-            options,
+            caller,
+            started,
             ticket: NO_TICKET,
             seed: platform::rng().random(),
             connection: None,
-            allows_parts: false,
+            shared_bytes: None,
+            is_block: false,
             parts: None,
             unlocked_failures: 0,
             keys,
             is_attempt: false,
             needs_footprint: false,
             write_observer: None,
-            gate: None,
+            client: None,
+            number: None,
             on_done: Box::new(on_done),
         }
     }
 
-    /// Sets whether a removal that exceeds the limits of a transaction proceeds in parts.
-    pub(crate) fn allowing_parts(self, allows_parts: bool) -> Self {
-        Self { allows_parts, ..self }
+    /// Sets whether it is a `MULTI` block.
+    pub(crate) fn of_block(self, is_block: bool) -> Self {
+        Self { is_block, ..self }
+    }
+
+    /// Returns whether its client would lose something if the outcome stayed unknown.
+    pub(super) fn awaits_outcome(&self) -> bool {
+        self.transaction.commands.iter().any(if self.is_block { Command::writes } else { Command::takes })
+    }
+
+    /// Returns its database and its caller. Only requests with equal ones can be in a round together.
+    pub(super) fn context(&self) -> (usize, Option<impl Ord + use<>>) {
+        let token = match &self.caller {
+            Caller::Trusted => None,
+            Caller::Token(grant) => Some(grant.id),
+        };
+        (self.transaction.database, token)
     }
 
     /// Sets what is reported for a client that caches replies.
@@ -181,7 +201,7 @@ impl Request {
         Self { needs_footprint, write_observer, ..self }
     }
 
-    /// Returns the failure of a request whose deadline has passed before its turn.
+    /// Returns the failure of a request that has waited too long, or behind a stalled one.
     pub(super) fn late() -> Failure {
         Failure::Busy { retry_after_ms: 0, text: "earlier commands took too long".into() }
     }
@@ -207,9 +227,10 @@ impl Request {
         self
     }
 
-    /// Returns whether a transaction on one of its keys satisfies `is_contended`.
-    pub(crate) fn has_key(&self, is_contended: impl Fn(u64) -> bool) -> bool {
-        self.keys.iter().copied().any(is_contended)
+    /// Returns whether it is a read of anything but strings, and one of its keys satisfies `is_contended`.
+    pub(crate) fn follows_writes(&self, is_contended: impl Fn(u64) -> bool) -> bool {
+        !matches!(self.transaction.commands[..], [Command::Get { .. } | Command::GetMany { .. }])
+            && self.keys.iter().copied().any(is_contended)
     }
 }
 
@@ -217,4 +238,11 @@ impl std::fmt::Debug for Request {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.transaction.fmt(f)
     }
+}
+
+#[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "reads the clock: for any instant")]
+pub(super) fn request_of(line: &str, on_done: impl FnOnce(Outcome) + Send + Sync + 'static) -> Request {
+    let command = crate::commands::command::tests::parsed(line).unwrap().unwrap();
+    Request::new(Transaction::of(0, command), Caller::Trusted, Instant::now(), on_done)
 }

@@ -21,7 +21,7 @@ use shkv_net::task::boxed;
 use shkv_proto::KeyspaceId;
 use shkv_proto::limits::REPLICAS_DEFAULT;
 use shkv_proto::message::{Condition, Expiry, Failure, Scan};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot, watch};
@@ -84,26 +84,16 @@ impl Turns {
     }
 
     /// Returns whether a write of these keys must wait for another balancer. Every write must call this, because it starts the polling.
-    pub(super) fn must_wait(&self, keys: &BTreeSet<u64>, due: Instant) -> bool {
-        self.note_write() && is_claimed_earlier(&self.claimed.borrow(), keys, due_us(due))
-    }
-
-    /// Like [`Turns::must_wait`], for a write of one key that has just arrived.
-    pub(super) fn is_claimed(&self, key: u64) -> bool {
-        self.note_write() && self.claimed.borrow().contains_key(&key)
-    }
-
-    /// Returns whether there are claims.
-    fn note_write(&self) -> bool {
+    pub(super) fn must_wait(&self, keys: &[u64], due: Instant) -> bool {
         if !self.has_written.load(Ordering::Relaxed) {
             self.has_written.store(true, Ordering::Relaxed);
             self.first_write.notify_one();
         }
-        self.has_claims.load(Ordering::Relaxed)
+        self.has_claims.load(Ordering::Relaxed) && is_claimed_earlier(&self.claimed.borrow(), keys, due_us(due))
     }
 
     /// Waits until no command of another balancer that is due earlier claims one of the keys, or until the deadline.
-    pub(super) async fn wait(&self, keys: &BTreeSet<u64>, due: Instant, deadline: Instant) {
+    pub(super) async fn wait(&self, keys: &[u64], due: Instant, deadline: Instant) {
         let (mut claimed, due_us) = (self.claimed.subscribe(), due_us(due));
         let free = async { drop(claimed.wait_for(|claimed| !is_claimed_earlier(claimed, keys, due_us)).await) };
         let _ = timeout_at(deadline, free).await; // the caller checks the deadline
@@ -173,7 +163,7 @@ impl Turns {
     }
 }
 
-fn is_claimed_earlier(claimed: &BTreeMap<u64, u64>, keys: &BTreeSet<u64>, due_us: u64) -> bool {
+fn is_claimed_earlier(claimed: &BTreeMap<u64, u64>, keys: &[u64], due_us: u64) -> bool {
     !platform::has_fault(platform::FAULT_CLAIMS_IGNORED)
         && keys.iter().any(|key| claimed.get(key).is_some_and(|other_us| *other_us < due_us))
 }

@@ -36,6 +36,11 @@ impl UsedKeys {
         Some(keys.iter().filter(|(_, is_likely)| *is_likely).map(|(key, _)| key.clone()).collect())
     }
 
+    /// Returns whether a script is recorded.
+    pub(super) fn has(&self, database: usize, script: Digest) -> bool {
+        self.0.lock().scripts.contains_key(&(database, script))
+    }
+
     /// Removes a script.
     pub(super) fn forget(&self, database: usize, script: Digest) {
         let table = &mut *self.0.lock();

@@ -3,21 +3,23 @@
 //! A write queues attempts for the first waiters of its key before it releases that key, so they are served in order, and before commands
 //! that the writer sends afterwards.
 
+#![expect(clippy::disallowed_methods, reason = "reads the clock: for the start of an attempt")]
+
 use super::Executor;
+use super::client::Client;
 use super::transaction::{Outcome, Request, Transaction, key_id};
-use crate::COMMAND_TIMEOUT;
 use crate::commands::blocking;
 use crate::resp::reply::{Reply, wrong_type};
 use crate::storage::encoding::CollectionType;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use shkv_client::connection::RequestOptions;
 use shkv_net::access::AccessCheck;
 use shkv_proto::access::Caller;
 use shkv_proto::message::Failure;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 /// A blocked client.
 #[derive(Debug)]
@@ -25,6 +27,7 @@ pub(crate) struct Waiter {
     /// One command, which is attempted until its reply is not null.
     pub(crate) transaction: Transaction,
     pub(crate) caller: Caller,
+    pub(crate) client: Arc<dyn Client>,
     /// No attempt is made after the caller's access token has become invalid.
     pub(crate) token_check: Option<AccessCheck>,
     /// The keys whose writes may unblock it.
@@ -110,10 +113,10 @@ impl WaiterTable {
             }
             Attempt::Running { .. } | Attempt::Outdated | Attempt::Last => return None,
         }
-        let options = RequestOptions { caller: waiter.caller.clone(), ..RequestOptions::within(COMMAND_TIMEOUT.get()) };
         let executor = executor.clone();
         let on_done = move |outcome| executor.finish_attempt(ticket, outcome);
-        Some(Request { is_attempt: true, ..Request::new(waiter.transaction.clone(), options, on_done) })
+        let request = Request::new(waiter.transaction.clone(), waiter.caller.clone(), Instant::now(), on_done);
+        Some(Request { is_attempt: true, client: Some(waiter.client.clone()), ..request })
     }
 }
 

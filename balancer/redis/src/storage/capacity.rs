@@ -7,9 +7,7 @@ use std::time::Duration;
 pub(crate) const ROW_STATE_BYTES: usize = 256;
 /// Bytes of rows, and of pages, from which an evaluation reads no more itself. Further ones need reserved memory.
 pub(crate) const AT_HAND_BYTES_MAX: usize = 512 << 10;
-/// Maximum time that a command gets for its size and its evaluations, besides [`crate::COMMAND_TIMEOUT`].
-pub(crate) const EXTRA_TIME_MAX: Duration = Duration::from_millis(57_500);
-/// The part of it that the size alone can give.
+/// Maximum time that work gets for its size.
 const SIZE_TIME_MAX: Duration = Duration::from_secs(30);
 /// Extra time for each command of a transaction, and for each row.
 const ROW_TIME: Duration = Duration::from_micros(100);

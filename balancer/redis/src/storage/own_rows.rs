@@ -26,13 +26,19 @@ impl OwnRows {
         Self { routes, keyspace, shards: Vec::new() }
     }
 
-    /// Adds the shard of a key.
-    pub(crate) fn add_shard_of(&mut self, key: &[u8], store: &Store) {
-        if let Some(RowAddress { shard, .. }) = self.address(key)
-            && self.shards.iter().all(|(other, _)| *other != shard)
-        {
-            self.shards.push((shard, store.balancer().own_leader(shard)));
-        }
+    /// Adds the shard of a key. Returns it, and whether it is led in this process.
+    pub(crate) fn add_shard_of(&mut self, key: &[u8], store: &Store) -> Option<(ShardId, bool)> {
+        let shard = self.address(key)?.shard;
+        let (_, leader) = match self.shards.iter().position(|(other, _)| *other == shard) {
+            Some(at) => &self.shards[at],
+            None => &*self.shards.push_mut((shard, store.balancer().own_leader(shard))),
+        };
+        Some((shard, leader.is_some()))
+    }
+
+    /// Returns whether the keyspace has a single shard.
+    pub(crate) fn has_one_shard(&self) -> bool {
+        self.routes.map().shards_of(self.keyspace).nth(1).is_none()
     }
 
     /// Returns whether one of its shards is led in this process.

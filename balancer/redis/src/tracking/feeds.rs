@@ -26,6 +26,7 @@ use shkv_net::distance::PeerTime;
 use shkv_net::platform::notify::Notifier;
 use shkv_net::task::boxed;
 use shkv_net::{agreed_time, platform};
+use shkv_proto::access::Caller;
 use shkv_proto::keys::prefix_end;
 use shkv_proto::message::{Changes, Consistency, Failure, Scan};
 use shkv_proto::{KeyspaceId, ShardId};
@@ -422,8 +423,8 @@ impl Tracking {
     async fn expire_fields(&self, key: Key) {
         let op = FieldExpiryOp::Reclaim { count_max: RECLAIMED_FIELDS_MAX };
         let transaction = Transaction::of(key.0, Command::FieldExpiry { key: key.1.clone(), op });
-        match self.executor.execute(transaction, RequestOptions::within(CHECK_INTERVAL)).await {
-            Ok(Some(committed)) if matches!(committed.replies[..], [Reply::Int(1..)]) => {}
+        match tokio::time::timeout(CHECK_INTERVAL, self.executor.execute(transaction, &Caller::Trusted)).await {
+            Ok(Ok(Some(committed))) if matches!(committed.replies[..], [Reply::Int(1..)]) => {}
             Ok(_) | Err(_) => self.table.lock().invalidate(&key),
         }
     }

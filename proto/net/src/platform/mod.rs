@@ -69,8 +69,14 @@ pub const FAULT_REPLIES_OVERTAKE: u64 = 1_070;
 /// Fault for [`has_fault`]: the revision that those replies wait for lacks transactions that are not finished.
 pub const FAULT_REVISION_IGNORES_LOCKS: u64 = 1_071;
 
-/// Fault for [`has_fault`]: Redis writes that bypass the queues of their keys do not keep their place in them.
-pub const FAULT_DIRECT_WRITES_NOT_HELD: u64 = 1_112;
+/// Redis writes do not wait for the flush of a client that has disconnected.
+pub const FAULT_FLUSH_OVERTAKEN: u64 = 1_112;
+
+/// A shared round of Redis commands omits the conditions of one of them.
+pub const FAULT_SHARED_CONDITION_IGNORED: u64 = 1_115;
+
+/// A Redis pop ends with an unknown outcome although its client still waits.
+pub const FAULT_OUTCOME_NOT_AWAITED: u64 = 1_116;
 
 /// Fault for [`has_fault`]: the balancer starts all work at once.
 pub const FAULT_WINDOWS_UNBOUNDED: u64 = 1_113;

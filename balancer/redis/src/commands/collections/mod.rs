@@ -120,6 +120,18 @@ impl CollectionCommand {
         }
     }
 
+    /// Returns whether it removes or moves items that it has selected itself.
+    pub(super) fn pops(&self) -> bool {
+        use MultiKeyCommand::{MoveItem, PopItems, PopMembers};
+        matches!(
+            self,
+            Self::Set(_, SetOp::Pop { .. })
+                | Self::Sorted(_, SortedOp::Pop { .. })
+                | Self::List(_, ListOp::Pop { .. })
+                | Self::MultiKey(MoveItem { .. } | PopItems { .. } | PopMembers { .. })
+        )
+    }
+
     /// Returns the effect of a command that writes.
     pub(super) fn effect(&self) -> Effect {
         match self {

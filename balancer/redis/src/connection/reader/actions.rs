@@ -5,7 +5,7 @@ use crate::channels::{ChannelCommand, Subscriptions};
 use crate::cluster::{ClusterSession, ListedSlots};
 use crate::commands::command::Command;
 use crate::commands::config::{Config, EVENT_FLAGS};
-use crate::commands::databases::{DatabaseCommand, LONG_COMMAND_TIMEOUT};
+use crate::commands::databases::DatabaseCommand;
 use crate::commands::info::{self, ServerInfo};
 use crate::connection::clients::check_writer;
 use crate::connection::dispatch::{Needs, Writes};
@@ -289,7 +289,7 @@ impl Reader {
 
     async fn info(&mut self, sections: &[Bytes]) -> Reply {
         let server = self.connection.server.clone();
-        let options = self.connection.request_options(&self.caller(), LONG_COMMAND_TIMEOUT);
+        let options = self.connection.request_options(&self.caller(), crate::COMMAND_TIME_MAX);
         let keys = if !info::includes(sections, "keyspace") {
             vec![]
         } else if let Some(slots) = self.cluster.as_ref().and_then(|cluster| cluster.client.counted_slots()) {

@@ -21,6 +21,7 @@ use shkv_proto::Feature;
 use shkv_proto::limits::{BATCH_RANGES_MAX, RANGE_ROWS_MAX};
 use shkv_proto::message::{Failure, Scan};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Number of failed rounds after which the next one locks the database.
 pub(in crate::executor) const OPTIMISTIC_ROUNDS: u32 = 3;
@@ -74,13 +75,14 @@ impl Isolation {
 }
 
 impl Access<'_> {
-    /// Locks the database until the end of the round.
-    pub(in crate::executor) async fn lock(&mut self) -> Result<(), Failure> {
+    /// Locks the database until the end of the round. The failed rounds before it have taken `failed_time`.
+    pub(in crate::executor) async fn lock(&mut self, failed_time: Duration) -> Result<(), Failure> {
         let Some(keyspace) = self.resolved.keyspace else { return Ok(()) };
         self.isolation.needs_no_checks = true;
         if self.has_barriers() {
-            let hold = COMMAND_TIMEOUT.get() + self.deadline.extra_time();
-            let locking = self.executor.store.lock_range(keyspace, KeyRange::default(), hold, &self.options);
+            let hold = COMMAND_TIMEOUT.get() + self.size_time + failed_time;
+            let options = self.options();
+            let locking = self.executor.store.lock_range(keyspace, KeyRange::default(), hold, &options);
             self.isolation.lock = Some(locking.await?);
             self.reads_atomically = false; // its shared locks would wait for this one
         }
@@ -102,7 +104,7 @@ impl Access<'_> {
             let Some((_, shard, revision)) = read_at.or_else(at_start) else { return Ok(true) };
             missing.push((shard, &key[..], revision));
         }
-        self.executor.store.may_have_written(keyspace, &missing, &self.options).await
+        self.executor.store.may_have_written(keyspace, &missing, &self.options()).await
     }
 
     /// Makes the commit check that the missing ones of these keys have had no row since the round has read them.
@@ -150,7 +152,7 @@ impl Access<'_> {
             Listing::Channels(words) => {
                 return Ok(Listed::Reply(match ChannelCommand::parse("PUBSUB", words) {
                     Ok(Some(ChannelCommand::Query(query))) => {
-                        self.executor.channels.query(&query, None, &self.options).await?
+                        self.executor.channels.query(&query, None, &self.options()).await?
                     }
                     Ok(_) => unreachable!("PUBSUB is a query"),
                     Err(reply) => reply,
@@ -158,7 +160,7 @@ impl Access<'_> {
             }
         };
         let range = KeyRange::to_read(KeyRange::prefix(listing.prefix()));
-        let options = self.options.clone();
+        let options = self.options();
         let slots = ListedSlots::all();
         let store = &self.executor.store;
         let scope =

@@ -1,6 +1,6 @@
 //! Loads the rows and pages of a round: those that are at hand at once, and the others by requests.
 
-use super::Access;
+use super::{Access, must_run_alone};
 use crate::commands::command::Command;
 use crate::executor::transaction::{Committed, Request};
 use crate::resp::reply::Reply;
@@ -34,7 +34,9 @@ impl Access<'_> {
     /// Adds the shards of some keys to those in which rows can be at hand.
     fn add_shards_of(&mut self, keys: &[Bytes]) {
         let Some(own_rows) = self.own_rows.as_mut().filter(|_| !keys.is_empty()).map(Arc::make_mut) else { return };
-        keys.iter().for_each(|key| own_rows.add_shard_of(key, &self.executor.store));
+        for key in keys {
+            own_rows.add_shard_of(key, &self.executor.store);
+        }
     }
 
     /// Counts the size of a row that was read, in place of an earlier read of its key.
@@ -74,15 +76,20 @@ impl Access<'_> {
     }
 
     /// Reads rows and counts their size. Unless `reads_atomically` is set, the rows may be read at different times.
-    async fn read_each(&mut self, keys: &[Bytes], options: RequestOptions) -> Result<Vec<Option<RowRead>>, Failure> {
+    async fn read_each(&mut self, keys: &[Bytes], caller: Caller) -> Result<Vec<Option<RowRead>>, Failure> {
         let is_atomic = !keys.is_empty() && std::mem::take(&mut self.reads_atomically);
-        let mut reads = self.read_at_hand(keys, &options.caller, is_atomic)?;
+        let mut reads = self.read_at_hand(keys, &caller, is_atomic)?;
         let Some(keyspace) = self.resolved.keyspace.filter(|_| reads.iter().any(Option::is_none)) else {
             return Ok(reads);
         };
         let indexes = Vec::from_iter((0..keys.len()).filter(|at| is_atomic || reads[*at].is_none()));
         let missing = Vec::from_iter(indexes.iter().map(|at| keys[*at].clone()));
+        if self.is_shared {
+            self.missed = missing;
+            return Err(must_run_alone());
+        }
         self.has_fetched = true;
+        let options = RequestOptions { caller, ..self.options() };
         let store = &self.executor.store;
         let mut on_row = |at: usize, read| self.count_read(&missing[at], read, &mut reads[indexes[at]]);
         if is_atomic {
@@ -105,7 +112,7 @@ impl Access<'_> {
         let string = |read: Option<RowRead>| Some(read?.row?.value).filter(|value| CollectionType::of(value).is_none());
         self.add_shards_of(keys);
         let values = self
-            .read_each(keys, self.options.clone())
+            .read_each(keys, self.options.caller.clone())
             .await?
             .into_iter()
             .map(|read| string(read).map_or(Reply::Null, Reply::Bulk));
@@ -118,7 +125,7 @@ impl Access<'_> {
         self.allow_size(rows.states.len() + keys.len(), 0);
         self.add_shards_of(keys);
         let began = platform::boot_time();
-        let reads = self.read_each(keys, self.options.clone()).await?;
+        let reads = self.read_each(keys, self.options.caller.clone()).await?;
         let boot_times = began..platform::boot_time();
         let local_ms = agreed_time::now_ms();
         for (key, read) in keys.iter().zip(reads) {
@@ -167,11 +174,11 @@ impl Access<'_> {
         // Sending fails only if the evaluation has panicked.
         match needed {
             Needed::Row(key, sender) => {
-                let read = self.read_each(&[key], self.options.clone()).await?.pop().flatten();
+                let read = self.read_each(&[key], self.options.caller.clone()).await?.pop().flatten();
                 drop(sender.send(read.and_then(Row::stored)));
             }
             Needed::Page(tree, version, sender) => {
-                let read = self.read_each(&[page_key(tree, version.number)], self.trusted()).await?.pop().flatten();
+                let read = self.read_each(&[page_key(tree, version.number)], Caller::Trusted).await?.pop().flatten();
                 if let Some(page) = read.and_then(|read| Page::decode(read.row?.value, version)) {
                     drop(sender.send(page));
                 }
@@ -188,14 +195,14 @@ impl Access<'_> {
             Box::pin(self.load_listings(rows)).await?;
         }
         if rows.needs_subscribers && rows.subscribers.is_none() {
-            rows.subscribers = Some(Box::pin(self.executor.channels.subscribers(&self.options)).await?);
+            rows.subscribers = Some(Box::pin(self.executor.channels.subscribers(&self.options())).await?);
         }
         Box::pin(self.prefetch(rows)).await?;
         let missing = rows.pages.take_missing();
         let keys: Vec<Bytes> = missing.iter().map(|(version, tree)| page_key(*tree, version.number)).collect();
         let mut loaded = Loaded::Consistent;
         self.allow_size(rows.states.len(), keys.len() * PAGE_BYTES);
-        for (version, read) in missing.into_keys().zip(self.read_each(&keys, self.trusted()).await?) {
+        for (version, read) in missing.into_keys().zip(self.read_each(&keys, Caller::Trusted).await?) {
             match read.and_then(|read| Page::decode(read.row?.value, version)) {
                 Some(page) => rows.pages.load(version, page),
                 None => loaded = Loaded::Outdated,
@@ -216,7 +223,7 @@ impl Access<'_> {
             .filter(|(_, state)| state.version.is_some())
             .map(|(key, state)| (key.clone(), state.version))
             .unzip();
-        let reads = self.read_each(&keys, self.options.clone()).await?;
+        let reads = self.read_each(&keys, self.options.caller.clone()).await?;
         if reads.into_iter().map(|read| Some(read?.row?.version)).eq(versions) {
             let text = "a page of the collection is missing: its hidden rows were changed or copied incompletely; delete the key";
             return Err(Failure::refusal(RefusalCode::NotFound, text));

@@ -1,12 +1,13 @@
-//! The repeatable and the [deferred](crate::connection::large_replies) reads of a connection. Pure.
+//! The [deferred](crate::connection::deferring) commands of a connection, and the reads that it can repeat. Pure.
 
 use super::Pending;
 use crate::connection::segment::Entry;
-use crate::resp::reply::Reply;
+use crate::executor::Request;
 use crate::tracking::Tracker;
 use shkv_net::memory::Pool;
 use shkv_proto::access::Caller;
 use shkv_proto::limits::OUTBOX_BYTES_SOFT;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Weak;
 
@@ -40,34 +41,36 @@ impl StartedReads {
     }
 }
 
-/// The state of a connection from its first deferred read until all of them are answered.
+/// The state of a connection from its first deferred command until all of them are answered.
 ///
-/// # Invariants
-/// * No repeatable read from `from` on has a reply: it would be older than an earlier command's reply.
-/// * `count` is the number of slots that are marked as deferred. None of them precedes `from`.
+/// Invariant: no repeatable read from `from` on has a reply. It would be older than an earlier command's reply.
 #[derive(Debug, Default)]
 pub(super) struct Deferral {
-    from: u64,
-    count: usize,
+    /// Commands from this one on are deferred when they return.
+    from: Option<u64>,
+    /// The deferred commands. A repeatable read needs no request.
+    commands: BTreeMap<u64, Option<Request>>,
     /// Bytes of the largest reply since the start of the last round.
     reply_bytes: usize,
     /// The commands of that round.
     round: Range<u64>,
+    /// Number of its reads.
+    round_reads: usize,
     /// What is left of the memory that was reserved for it.
     reserved_bytes: usize,
     failed_rounds: u32,
 }
 
 impl Deferral {
-    fn next_round_len(&self) -> usize {
+    fn next_round_reads(&self) -> usize {
         // One small reply says little about the next ones.
-        let doubled = if self.round.is_empty() { usize::MAX } else { 2 * (self.round.end - self.round.start) as usize };
-        (round_bytes() / self.reply_bytes.max(1)).min(doubled).min(self.count).max(1)
+        let doubled = if self.round.is_empty() { usize::MAX } else { 2 * self.round_reads };
+        (round_bytes() / self.reply_bytes.max(1)).min(doubled).min(self.commands.len()).max(1)
     }
 }
 
 impl Pending {
-    /// Keeps reads that have just started, until their replies are sent.
+    /// Keeps concurrent reads that have just started, until their replies are sent.
     pub(in crate::connection) fn keep_repeatable(&mut self, reads: StartedReads) {
         self.repeatable.push_back(reads);
     }
@@ -77,30 +80,21 @@ impl Pending {
         !self.repeatable.is_empty()
     }
 
-    /// Records that a write is about to start, which the earlier reads must not see.
-    pub(in crate::connection) fn forbid_repeats(&mut self) {
-        debug_assert!(!self.is_deferring());
-        self.repeatable.clear();
-    }
-
     /// Returns the repeatable reads that include a command.
     pub(in crate::connection) fn repeatable(&self, number: u64) -> Option<&StartedReads> {
         let at = self.repeatable.partition_point(|reads| reads.numbers().end <= number);
         self.repeatable.get(at).filter(|reads| reads.first <= number)
     }
 
-    /// Returns whether reads are deferred or being repeated.
-    pub(in crate::connection) fn is_deferring(&self) -> bool {
+    /// Returns whether commands are deferred or being resumed. No command may start until that ends.
+    pub(in crate::connection) fn waits_for_memory(&self) -> bool {
         self.deferral.is_some()
-    }
-
-    pub(super) fn deferred_count(&self) -> usize {
-        self.deferral.as_ref().map_or(0, |deferral| deferral.count)
     }
 
     /// Returns whether a command must be repeated because an earlier one will be.
     pub(in crate::connection) fn follows_deferred(&self, number: u64) -> bool {
-        self.deferral.as_ref().is_some_and(|deferral| number >= deferral.from) && self.repeatable(number).is_some()
+        self.deferral.as_ref().and_then(|it| it.from).is_some_and(|from| number >= from)
+            && self.repeatable(number).is_some()
     }
 
     /// Returns whether a read that has timed out may be deferred.
@@ -118,29 +112,31 @@ impl Pending {
         is_covered
     }
 
-    /// Defers a repeatable read that is no longer in flight, and drops the replies of the later ones.
-    pub(in crate::connection) fn defer(&mut self, number: u64, reply_bytes: usize) {
-        debug_assert!(self.repeatable(number).is_some());
-        let end = self.first + self.slots.len() as u64;
-        let mut deferral =
-            self.deferral.take().unwrap_or_else(|| Box::new(Deferral { from: end, ..Deferral::default() }));
-        for later in number..deferral.from.max(number + 1) {
+    /// Records that the commands from `number` on wait for the memory of a reply, and drops the replies of the
+    /// repeatable reads among them.
+    pub(in crate::connection) fn defer_from(&mut self, number: u64, reply_bytes: usize) {
+        let mut deferral = self.deferral.take().unwrap_or_default();
+        let from = deferral.from.unwrap_or(self.first + self.slots.len() as u64);
+        for later in number..from {
             let at = (later - self.first) as usize;
             if self.repeatable(later).is_some()
                 && let Some(reply) = self.slots[at].reply.take()
             {
                 self.bytes -= reply.bytes();
                 self.unanswered += 1;
-            } else if later != number {
-                continue; // a read in flight is deferred when it returns
+                deferral.commands.insert(later, None);
             }
-            self.slots[at].is_deferred = true;
-            deferral.count += 1;
         }
-        deferral.from = deferral.from.min(number);
+        deferral.from = Some(from.min(number));
         deferral.reply_bytes = deferral.reply_bytes.max(reply_bytes);
         self.deferral = Some(deferral);
         self.share.update(self.bytes);
+    }
+
+    /// Keeps such a command when it is no longer in flight, and frees its room.
+    pub(in crate::connection) fn defer(&mut self, number: u64, request: Option<Request>) {
+        debug_assert_eq!(request.is_none(), self.repeatable(number).is_some());
+        self.deferral.as_mut().expect("commands wait for memory").commands.insert(number, request);
         self.release_permit(number);
     }
 
@@ -148,47 +144,68 @@ impl Pending {
     pub(in crate::connection) fn is_settled(&self) -> bool {
         !self.has_sender
             && !self.has_next()
-            && self.deferral.as_ref().is_some_and(|deferral| deferral.count == self.unanswered)
+            && self.deferral.as_ref().is_some_and(|it| it.commands.len() == self.unanswered)
     }
 
-    /// Returns the expected bytes of the next round. If no read is deferred, it ends the deferral instead.
+    /// Returns the expected bytes of the next round. If no command is deferred, it ends the deferral instead.
     pub(in crate::connection) fn plan_round(&mut self) -> Option<usize> {
         debug_assert!(self.is_settled());
-        self.deferral.take_if(|deferral| deferral.count == 0);
-        self.deferral.as_ref().map(|deferral| deferral.next_round_len() * deferral.reply_bytes)
+        self.deferral.take_if(|deferral| deferral.commands.is_empty());
+        self.deferral.as_ref().map(|deferral| deferral.next_round_reads() * deferral.reply_bytes)
     }
 
-    /// Returns the reads of the planned round. The caller must complete each of them.
-    pub(in crate::connection) fn start_round(&mut self, reserved_bytes: usize) -> StartedReads {
-        let deferral = self.deferral.as_mut().expect("a round is planned");
-        let reads = self.repeatable.front().expect("the first pending command is deferred");
-        let round = self.first..reads.numbers().end.min(self.first + deferral.next_round_len() as u64);
-        let len = (round.end - round.start) as usize;
-        for slot in self.slots.range_mut(..len) {
-            debug_assert!(slot.is_deferred);
-            slot.is_deferred = false;
+    /// Removes the commands of the planned round, which ends before a read. The caller must complete each of them.
+    /// With `is_single`, it has no second request.
+    pub(in crate::connection) fn start_round(&mut self, reserved_bytes: usize, is_single: bool) -> Round {
+        let mut deferral = self.deferral.take().expect("a round is planned");
+        let reads = self.repeatable(self.first);
+        let end_max = reads.map_or(if is_single { self.first + 1 } else { u64::MAX }, |reads| reads.numbers().end);
+        let reads_max = deferral.next_round_reads();
+        let mut round = self.first..self.first;
+        let mut requests = Vec::new();
+        deferral.round_reads = 0;
+        while let Some(next) = deferral.commands.first_entry().filter(|next| *next.key() < end_max)
+            && let writes = next.get().as_ref().is_some_and(Request::writes)
+            && (writes || deferral.round_reads < reads_max)
+        {
+            deferral.round_reads += usize::from(!writes);
+            round.end = next.key() + 1;
+            requests.extend(next.remove());
         }
-        let failed_rounds = if deferral.round.contains(&round.start) { deferral.failed_rounds + 1 } else { 0 };
-        let count = deferral.count - len;
-        **deferral = Deferral { from: round.end, count, reply_bytes: 0, round, reserved_bytes, failed_rounds };
-        StartedReads {
-            first: self.first,
-            entries: reads.entries[(self.first - reads.first) as usize..][..len].to_vec(),
-            caller: reads.caller.clone(),
-            tracker: reads.tracker.clone(),
-            ..*reads
-        }
+        let started = match reads {
+            None => Round::Requests { requests, end: round.end },
+            Some(reads) => Round::Reads(StartedReads {
+                first: round.start,
+                entries: reads.entries[(round.start - reads.first) as usize..(round.end - reads.first) as usize]
+                    .to_vec(),
+                caller: reads.caller.clone(),
+                tracker: reads.tracker.clone(),
+                ..*reads
+            }),
+        };
+        deferral.failed_rounds = if deferral.round.contains(&round.start) { deferral.failed_rounds + 1 } else { 0 };
+        deferral.from = Some(round.end);
+        deferral.reply_bytes = 0;
+        deferral.round = round;
+        deferral.reserved_bytes = reserved_bytes;
+        self.deferral = Some(deferral);
+        started
     }
 
-    /// Returns the replies with which the caller must complete the deferred reads, instead of the planned round.
-    pub(in crate::connection) fn give_up(&mut self, error: &Reply) -> Vec<(u64, Reply)> {
-        let last = self.slots.iter().rposition(|slot| slot.is_deferred).expect("a round is planned");
-        self.deferral = Some(Box::new(Deferral { from: self.first + last as u64 + 1, ..Deferral::default() }));
-        let slots = (self.first..).zip(&mut self.slots);
-        slots
-            .filter_map(|(number, slot)| std::mem::take(&mut slot.is_deferred).then(|| (number, error.clone())))
-            .collect()
+    /// Removes all deferred commands, instead of the planned round. The caller must refuse them.
+    pub(in crate::connection) fn give_up(&mut self) -> BTreeMap<u64, Option<Request>> {
+        self.deferral.replace(Box::default()).expect("a round is planned").commands
     }
+}
+
+/// Deferred commands that start again.
+pub(in crate::connection) enum Round {
+    Reads(StartedReads),
+    /// Requests for the executor's queues, and the number after that of the last one.
+    Requests {
+        requests: Vec<Request>,
+        end: u64,
+    },
 }
 
 #[cfg(test)]
@@ -197,6 +214,7 @@ mod tests {
     use super::super::Path;
     use super::*;
     use crate::monitoring::Call;
+    use crate::resp::reply::Reply;
     use proptest::prelude::*;
     use tokio::time::Instant;
 
@@ -226,18 +244,20 @@ mod tests {
                     if fits && !pending.follows_deferred(number) {
                         pending.answer(number, Reply::Int(round));
                     } else {
-                        pending.defer(number, *bytes / 4);
+                        pending.defer_from(number, *bytes / 4);
+                        pending.defer(number, None);
                     }
                     while let Some((Reply::Int(round), _)) = pending.next() {
                         sent.push(round);
                     }
                 }
-                if pending.is_deferring() && let Some(bytes) = pending.plan_round() {
-                    in_flight.extend(pending.start_round(bytes).numbers());
+                if pending.waits_for_memory() && let Some(bytes) = pending.plan_round() {
+                    let Round::Reads(reads) = pending.start_round(bytes, false) else { panic!("all are reads") };
+                    in_flight.extend(reads.numbers());
                 }
             }
             prop_assert!(sent.len() == total && sent.is_sorted(), "{sent:?}");
-            prop_assert!(!pending.is_deferring() && !pending.has_repeatable());
+            prop_assert!(!pending.waits_for_memory() && !pending.has_repeatable());
         }
     }
 }
