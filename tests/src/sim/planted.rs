@@ -279,10 +279,10 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
         // Redis.
         Bug::ExecUnchecked => aimed(directed::REDIS_CONFLICTS, &["redis: "]),
         Bug::UndeclaredKeysNotHeld => aimed(directed::BUSY_KEY, &["a command is starved"]),
-        Bug::DirectWritesNotHeld => {
-            let scenarios = [directed::ABANDONED_WRITES, directed::ABANDONED_FLUSHES];
-            return scenarios.map(|scenario| aimed(scenario, &["has overtaken a later write"])).into();
-        }
+        Bug::FlushOvertaken => aimed(directed::ABANDONED_FLUSHES, &["has overtaken a later write"]),
+        Bug::SharedConditionIgnored => aimed(directed::SHARED_ROUNDS, &["increments have left"]),
+        Bug::OwnRowWithoutLease => aimed(directed::STALE_OWN_ROWS, &["a stale row of its own node"]),
+        Bug::OutcomeNotAwaited => aimed(directed::STALLED_POPS, &["has lost its item"]),
         Bug::WindowsUnbounded => aimed(directed::BURST, &["redis: SET absent/"]),
         Bug::SlowIsDead => aimed(directed::THROTTLED_WRITES, &["redis: SET throttled/", "redis: INCR throttled/"]),
         Bug::NoOverdraft => aimed(directed::TINY_POOLS, &["memory: a transaction"]),

@@ -28,6 +28,7 @@ mod orderly_stop;
 mod overload;
 mod quotas;
 mod reshards;
+mod rounds;
 mod sentinel;
 mod slot_table;
 mod slow_disks;
@@ -77,6 +78,7 @@ pub use orderly_stop::ORDERLY_STOP;
 pub use overload::{ABANDONED_FLUSHES, ABANDONED_WRITES, BURST, CLOSING_CROWD, EARLY_COMMANDS, LEADERLESS_LANE};
 pub use quotas::QUOTAS;
 pub use reshards::{BUSY_RESHARD, LATE_TARGETS, PINNED_RESHARD, RESHARD_WITH_LATE_MAP, RESHARDS_UNDER_WRITES};
+pub use rounds::{SHARED_ROUNDS, STALE_OWN_ROWS, STALLED_POPS};
 pub use sentinel::SENTINEL;
 pub use slot_table::SLOT_TABLE;
 pub use slow_disks::{CLOSED_WRITES, COLD_READS, THROTTLED_WRITES};
@@ -95,7 +97,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 96] = [
+pub const ALL: [Scenario; 99] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -142,6 +144,9 @@ pub const ALL: [Scenario; 96] = [
     BUSY_KEY,
     BUSY_KEY_AT_TWO_BALANCERS,
     BUSY_LOCKS,
+    SHARED_ROUNDS,
+    STALE_OWN_ROWS,
+    STALLED_POPS,
     HOT_KEYS,
     HOT_KEYS_UNDER_FAULTS,
     BURST,

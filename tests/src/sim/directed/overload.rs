@@ -45,7 +45,7 @@ pub const LEADERLESS_LANE: Scenario = Scenario {
 const SLOW_SCRIPT: &str = "EVAL for\ti=1,4e5\tdo\tend;return(redis.call('INCR',KEYS[1])) 1";
 /// Timeout of clients that wait for every reply.
 pub(super) const PATIENCE: Duration = Duration::from_secs(30);
-/// What clients send before they time out, for the key `K`: each route of a write, and writes that have not started.
+/// What clients send before they time out, for the key `K`: each kind of commit, and writes that have not started.
 const ABANDONED: [&str; 6] = [
     "SET K 1",
     "SET K 1 EX 900",
