@@ -4,8 +4,12 @@ use super::meter::Meter;
 use super::native::{Call, DEPTH_MAX, as_number};
 use crate::resp::numbers::{Score, format_float};
 use crate::resp::reply::{Protocol, Reply};
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use mlua::{IntoLua, Lua, Result, Table, Value};
+use std::fmt::Write;
+
+/// Initial size of the buffer that the words of a command share.
+const WORDS_BYTES: usize = 128;
 
 /// Converts values for one evaluation.
 pub(super) struct Converter<'a> {
@@ -128,20 +132,23 @@ impl<'a> Converter<'a> {
 /// Returns the words of the command that `redis.call` is called with, or the error for it.
 pub(super) fn command_words(call: &Call<'_>) -> Result<std::result::Result<Vec<Bytes>, Reply>> {
     let mut words = Vec::with_capacity(call.count);
+    let mut buffer = BytesMut::with_capacity(WORDS_BYTES);
     for position in 1..=call.count {
-        let value = call.value(position)?;
-        let word = match (&value, as_number(&value)) {
-            (Value::String(string), _) => Bytes::copy_from_slice(&string.as_bytes()),
+        let append = |value: &Value| match (value, as_number(value)) {
+            (Value::String(string), _) => Some(buffer.extend_from_slice(&string.as_bytes())),
             // Commands that expect an integer would refuse `-0` and `1e+18`.
             (_, Some(number)) if number.fract() == 0.0 && number.abs() < i64::MAX as f64 => {
-                (number as i64).to_string().into()
+                write!(buffer, "{}", number as i64).ok()
             }
-            (_, Some(number)) => format_float(number).into(),
-            _ => return Ok(Err(Reply::error("Lua redis lib command arguments must be strings or integers"))),
+            (_, Some(number)) => buffer.write_str(&format_float(number)).ok(),
+            _ => None,
         };
+        if call.inspect(position, append)?.is_none() {
+            return Ok(Err(Reply::error("Lua redis lib command arguments must be strings or integers")));
+        }
         // The rows keep what a command writes.
-        call.meter.retain(call.lua, word.len())?;
-        words.push(word);
+        call.meter.retain(call.lua, buffer.len())?;
+        words.push(buffer.split().freeze());
     }
     if words.is_empty() {
         return Ok(Err(Reply::error("Please specify at least one argument for this redis lib call")));

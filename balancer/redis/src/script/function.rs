@@ -108,7 +108,7 @@ impl Library {
         let name = name_in(&text[..shebang_bytes])?;
         let budget = Budget::of(Capacity::Thread);
         let input = Input { script: &script, entry: Entry::Registration, keys: &[], arguments: &[], seed: 0, budget };
-        let registered = match sandbox::evaluate(&input, &mut NoRows) {
+        let registered = match sandbox::evaluate(&input, Box::new(NoRows)).0 {
             Ok(Reply::Array(registered)) if registered.is_empty() => Err(Reply::error("No functions registered")),
             Ok(Reply::Array(registered)) => Ok(registered),
             Ok(Reply::Error(text)) => {

@@ -1,26 +1,31 @@
 //! The `cjson` library. It does not use serde_json, because Lua strings need not be UTF-8, and pass through unchanged.
 
 use super::native::{Call, DEPTH_MAX, Native, array_shape, as_number};
-use mlua::{Error, Result, Table, Value};
+use mlua::{Error, FromLua, Result, Table, Value};
+use std::io::Write;
 
-/// The functions. `sandbox.lua` passes the settings that a script may change as the second argument.
+/// The functions. `sandbox.lua` passes the settings that a script has changed as the second argument.
 pub(super) const FUNCTIONS: [(&str, Native); 2] = [("encode", encode), ("decode", decode)];
 
-fn depth_max(settings: &Table, name: &str) -> Result<usize> {
-    Ok(settings.raw_get::<Option<usize>>(name)?.map_or(DEPTH_MAX, |depth| depth.min(DEPTH_MAX)))
+/// Returns a setting, if the script has changed it.
+fn setting<T: FromLua>(call: &Call<'_>, name: &str) -> Result<Option<T>> {
+    call.inspect(2, |settings| settings.as_table().map_or(Ok(None), |settings| settings.raw_get(name)))?
+}
+
+fn depth_max(call: &Call<'_>, name: &str) -> Result<usize> {
+    Ok(setting(call, name)?.map_or(DEPTH_MAX, |depth: usize| depth.min(DEPTH_MAX)))
 }
 
 fn encode(call: &Call<'_>) -> Result<Value> {
-    let settings: Table = call.arguments.raw_get(2)?;
     let mut encoder = Encoder {
         call,
-        out: Vec::new(),
-        depth_max: depth_max(&settings, "encode_max_depth")?,
-        digits: settings.raw_get::<Option<usize>>("encode_number_precision")?.unwrap_or(14).clamp(1, 17),
-        allows_invalid_numbers: settings.raw_get("encode_invalid_numbers")?,
-        allows_sparse_arrays: settings.raw_get("encode_sparse_array")?,
+        out: Vec::with_capacity(256),
+        depth_max: depth_max(call, "encode_max_depth")?,
+        digits: setting(call, "encode_number_precision")?.unwrap_or(14).clamp(1, 17),
+        allows_invalid_numbers: setting(call, "encode_invalid_numbers")?.unwrap_or(false),
+        allows_sparse_arrays: setting(call, "encode_sparse_array")?.unwrap_or(false),
     };
-    encoder.value(&call.value(1)?, 1)?;
+    call.inspect(1, |value| encoder.value(value, 1))??;
     call.new_string(&encoder.out)
 }
 
@@ -73,9 +78,9 @@ impl Encoder<'_> {
 
     fn object(&mut self, table: &Table, depth: usize) -> Result<()> {
         self.out.push(b'{');
-        for (position, entry) in table.pairs::<Value, Value>().enumerate() {
-            let (key, value) = entry?;
-            if position > 0 {
+        let start = self.out.len();
+        table.for_each(|key: Value, value: Value| {
+            if self.out.len() > start {
                 self.out.push(b',');
             }
             if let Value::String(key) = &key {
@@ -91,8 +96,8 @@ impl Encoder<'_> {
                 )));
             }
             self.out.push(b':');
-            self.value(&value, depth + 1)?;
-        }
+            self.value(&value, depth + 1)
+        })?;
         self.out.push(b'}');
         Ok(())
     }
@@ -101,7 +106,14 @@ impl Encoder<'_> {
         if !number.is_finite() && !self.allows_invalid_numbers {
             return Err(Error::runtime("Cannot serialise number: must not be NaN or Inf"));
         }
-        self.out.extend(format_significant(number, self.digits).bytes());
+        if number.to_bits() != (-0.0_f64).to_bits()
+            && number.fract() == 0.0
+            && number.abs() < 10_f64.powi(self.digits as i32)
+        {
+            write!(self.out, "{}", number as i64)?;
+        } else {
+            self.out.extend(format_significant(number, self.digits).bytes());
+        }
         Ok(())
     }
 
@@ -145,7 +157,7 @@ fn format_significant(number: f64, digits: usize) -> String {
 
 fn decode(call: &Call<'_>) -> Result<Value> {
     let text = call.string(1)?;
-    let depth_max = depth_max(&call.arguments.raw_get(2)?, "decode_max_depth")?;
+    let depth_max = depth_max(call, "decode_max_depth")?;
     let mut decoder = Decoder { call, text: &text.as_bytes(), at: 0, depth_max };
     let value = decoder.value(1)?;
     if decoder.peek().is_some() { Err(decoder.expected("the end")) } else { Ok(value) }
@@ -230,8 +242,14 @@ impl Decoder<'_> {
     }
 
     fn string(&mut self) -> Result<Value> {
-        let mut bytes = Vec::new();
-        self.at += 1;
+        let rest = &self.text[self.at + 1..];
+        let plain = &rest[..memchr::memchr2(b'"', b'\\', rest).unwrap_or(rest.len())];
+        self.at += 1 + plain.len();
+        if self.text.get(self.at) == Some(&b'"') {
+            self.at += 1;
+            return self.call.new_string(plain);
+        }
+        let mut bytes = plain.to_vec();
         loop {
             let (byte, length) = match self.text[self.at..] {
                 [b'"', ..] => break,

@@ -57,6 +57,8 @@ pub(super) enum Stop {
     Memory,
 }
 
+/// Time of an evaluation that counts as processor time without a measurement, which needs system calls.
+const UNMEASURED_TIME: Duration = Budget::INLINE.time.checked_div(10).unwrap();
 /// Number of steps between two readings of the clock.
 const CLOCK_STEPS: u64 = 200;
 /// Number of copied bytes that count as one step.
@@ -69,9 +71,11 @@ pub(super) struct Meter {
     steps_since_clock: Cell<u64>,
     /// Steps that were taken from the budget without being executed.
     steps_cut: Cell<Option<u64>>,
-    /// The time at which `budget.time` is used up, if the thread has been running since the last check.
+    /// When the processor time is checked next. It cannot be used up earlier.
     deadline: Cell<Instant>,
-    thread_time_at_start: Cell<Duration>,
+    started: Cell<Instant>,
+    /// Read only once the evaluation has taken [`UNMEASURED_TIME`].
+    thread_time_at_start: Cell<Option<Duration>>,
     extra_time: Cell<Duration>,
     memory_limit: Cell<usize>,
     stop: Cell<Option<Stop>>,
@@ -85,7 +89,8 @@ impl Meter {
             steps_since_clock: Cell::new(0),
             steps_cut: Cell::new(None),
             deadline: Cell::new(Instant::now()),
-            thread_time_at_start: Cell::new(Duration::ZERO),
+            started: Cell::new(Instant::now()),
+            thread_time_at_start: Cell::new(None),
             extra_time: Cell::new(Duration::ZERO),
             memory_limit: Cell::new(0),
             stop: Cell::new(None),
@@ -98,9 +103,10 @@ impl Meter {
         self.steps.set(budget.steps);
         self.steps_since_clock.set(0);
         self.steps_cut.set(None);
-        self.deadline.set(Instant::now() + budget.time);
+        self.started.set(Instant::now());
+        self.deadline.set(self.started.get() + UNMEASURED_TIME);
         self.extra_time.set(Duration::ZERO);
-        self.thread_time_at_start.set(thread_time());
+        self.thread_time_at_start.set(None);
         self.memory_limit.set(lua.used_memory() + budget.memory_bytes);
         self.stop.set(None);
     }
@@ -155,15 +161,23 @@ impl Meter {
         Ok(())
     }
 
+    /// Returns the processor time of the evaluation so far.
+    pub(super) fn used_time(&self) -> Duration {
+        match self.thread_time_at_start.get() {
+            Some(at_start) => UNMEASURED_TIME + thread_time().saturating_sub(at_start),
+            None => UNMEASURED_TIME.min(self.started.get().elapsed()),
+        }
+    }
+
     fn is_out_of_time(&self) -> bool {
-        let (budget, now) = (self.budget.get(), Instant::now());
-        if now <= self.deadline.get() + self.extra_time.get() {
+        let now = Instant::now();
+        if now <= self.deadline.get() {
             return false;
         }
-        // The processor time needs a system call, so it is read only now.
-        let used = thread_time().saturating_sub(self.thread_time_at_start.get());
-        self.deadline.set(now + budget.time - used.min(budget.time + self.extra_time.get()));
-        used > budget.time + self.extra_time.get()
+        self.thread_time_at_start.update(|at_start| at_start.or_else(|| Some(thread_time())));
+        let left = (self.budget.get().time + self.extra_time.get()).checked_sub(self.used_time());
+        self.deadline.set(now + left.unwrap_or_default());
+        left.is_none()
     }
 
     /// Counts the conversion of one value of `bytes` bytes.
@@ -198,7 +212,7 @@ impl Meter {
     /// Sets whether allocations beyond the budget fail. They must only fail in Lua code: Lua reports it with a long jump, and mlua does not
     /// guard the growth of its stacks against that. Rust code calls [`Meter::charge`] instead.
     pub(super) fn enforce_memory(&self, lua: &Lua, is_enforced: bool) -> mlua::Result<()> {
-        // With a limit of 0, mlua would omit the guards that it has.
-        lua.set_memory_limit(if is_enforced { self.memory_limit.get() } else { isize::MAX as usize }).map(drop)
+        // Without a limit, mlua guards only the operations that can fail otherwise, such as setting a key that is nil.
+        lua.set_memory_limit(if is_enforced { self.memory_limit.get() } else { 0 }).map(drop)
     }
 }

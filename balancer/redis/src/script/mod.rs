@@ -21,7 +21,7 @@ use crate::commands::table::unknown_subcommand;
 use crate::resp::arguments::{Arguments, not_an_integer, wrong_argument_count};
 use crate::resp::numbers::integer;
 use crate::resp::reply::Reply;
-use crate::storage::capacity::{Capacity, ROW_STATE_BYTES, thread_time};
+use crate::storage::capacity::{Capacity, ROW_STATE_BYTES};
 use crate::storage::rows::RowSet;
 use bytes::Bytes;
 pub(crate) use function::{Libraries, Library};
@@ -224,10 +224,9 @@ impl ScriptCall {
         let entry = self.function.as_deref().map_or(Entry::Script, Entry::Function);
         let input = sandbox::Input { script: &self.script, entry, keys, arguments, seed: rows.next_seed(), budget };
         rows.script_runs += 1;
-        let began = thread_time();
-        let result = sandbox::evaluate(&input, &mut Commands { rows, run_command, may_write: self.writes });
-        // A nanosecond counts as a byte, so that many short scripts together also move to a separate thread.
-        rows.processed_bytes += thread_time().saturating_sub(began).as_nanos() as usize;
+        let commands = Box::new(Commands { rows: std::mem::take(rows), run_command, may_write: self.writes });
+        let (result, commands) = sandbox::evaluate(&input, commands);
+        *rows = commands.rows;
         let stop = match result {
             Ok(reply) => return reply,
             Err(stop) => stop,
@@ -247,13 +246,13 @@ impl ScriptCall {
 }
 
 /// Executes the commands of a script on rows.
-struct Commands<'a> {
-    rows: &'a mut RowSet,
+struct Commands {
+    rows: RowSet,
     run_command: RunCommand,
     may_write: bool,
 }
 
-impl sandbox::Host for Commands<'_> {
+impl sandbox::Host for Commands {
     fn run(&mut self, words: &[Bytes]) -> Reply {
         if self.rows.states.len() > ROWS_MAX {
             let text = format!(
@@ -261,7 +260,7 @@ impl sandbox::Host for Commands<'_> {
             );
             return Reply::error(self.rows.abort.insert(text));
         }
-        match (self.run_command)(self.rows, words, self.may_write) {
+        match (self.run_command)(&mut self.rows, words, self.may_write) {
             Reply::Error(text) if text.starts_with("ERR wrong number of arguments") => {
                 Reply::error("Wrong number of args calling Redis command from script")
             }
@@ -280,8 +279,10 @@ impl sandbox::Host for Commands<'_> {
         }
     }
 
-    fn count_steps(&mut self, steps: u64) {
+    fn count_work(&mut self, steps: u64, time: Duration) {
         self.rows.script_steps += steps;
+        // A nanosecond counts as a byte, so that many short scripts together also end a round.
+        self.rows.processed_bytes += time.as_nanos() as usize;
     }
 
     fn is_speculative(&self) -> bool {

@@ -1,13 +1,16 @@
 //! The arguments and results of library functions that are written in Rust.
 //!
-//! Lists of values cross the boundary in a table, because mlua panics if Rust holds about 8,000 Lua values.
+//! Long lists of values cross the boundary in a table, because mlua panics if Rust holds about 8,000 Lua values.
 
 use super::meter::Meter;
-use mlua::{Error, Lua, Result, Table, Value};
+use mlua::{Error, Lua, MultiValue, Result, Table, Value};
 use std::fmt::Display;
 
 /// Maximum depth of nested tables in replies, JSON and MessagePack. They are converted recursively.
 pub(super) const DEPTH_MAX: usize = 128;
+
+/// Maximum number of arguments that are passed without a table.
+pub(super) const DIRECT_ARGUMENTS_MAX: usize = 64;
 
 /// A library function.
 pub(super) type Native = fn(&Call<'_>) -> Result<Value>;
@@ -17,7 +20,8 @@ pub(super) struct Call<'a> {
     pub(super) lua: &'a Lua,
     pub(super) meter: &'a Meter,
     pub(super) name: &'a str,
-    pub(super) arguments: Table,
+    /// The arguments; if there are more than [`DIRECT_ARGUMENTS_MAX`], a table with them.
+    pub(super) arguments: MultiValue,
     pub(super) count: usize,
 }
 
@@ -40,7 +44,15 @@ impl Call<'_> {
 
     /// Returns the argument at `position`, which starts at 1; nil if it is missing.
     pub(super) fn value(&self, position: usize) -> Result<Value> {
-        self.arguments.raw_get(position)
+        self.inspect(position, Value::clone)
+    }
+
+    /// Like [`Call::value`], without a copy.
+    pub(super) fn inspect<T>(&self, position: usize, inspect: impl FnOnce(&Value) -> T) -> Result<T> {
+        match self.arguments.front() {
+            Some(Value::Table(all)) if self.count > DIRECT_ARGUMENTS_MAX => Ok(inspect(&all.raw_get(position)?)),
+            _ => Ok(inspect(self.arguments.get(position - 1).unwrap_or(&Value::Nil))),
+        }
     }
 
     /// Returns an argument that is a number, or a string with a number.

@@ -18,6 +18,8 @@ local INDEX_MAX = 2^29
 local LIST_LENGTH_MAX = 2^24
 -- Number of instructions between two calls of the hook, which checks the budget.
 local HOOK_STEPS = native.hook_steps
+-- Maximum number of arguments that a function in Rust takes without a table.
+local DIRECT_ARGUMENTS_MAX = native.direct_arguments_max
 local READONLY = 'Attempt to modify a readonly table'
 
 local run_command, is_resp3, json_settings, gsub_depth, error_line
@@ -99,7 +101,7 @@ end
 -- Lua does not verify bytecode.
 function globals.loadstring(text, name)
   if byte(text) == 27 then return nil, 'attempt to load a binary chunk' end
-  local _, refusal = native.compiler.check({text}, 1)
+  local _, refusal = native.compiler.check(1, text)
   if refusal then return nil, select(2, caught(false, refusal)) end
   local compiled, failure = loadstring(text, name)
   if compiled then return compiled end
@@ -140,18 +142,15 @@ function string.rep(text, count)
   return rep(text, count)
 end
 
--- Functions in Rust take their arguments in a table, and return a result or an error.
-
-local function checked(result, failure)
-  if failure then error(failure, 3) end
-  return result
-end
+-- Functions in Rust take the number of their arguments first, and return a result or an error.
 
 local function library(functions, has_several_results)
   local wrapped = {}
   for name, call in next, functions do
     wrapped[name] = function(...)
-      local result = checked(call({...}, select('#', ...)))
+      local count, result, failure = select('#', ...)
+      if count <= DIRECT_ARGUMENTS_MAX then result, failure = call(count, ...) else result, failure = call(count, {...}) end
+      if failure then error(failure, 2) end
       if has_several_results then return unpack(result, 1, result.n) end
       return result
     end
@@ -250,10 +249,9 @@ globals.struct = library(native.struct, true)
 globals.cmsgpack = library(native.cmsgpack, true)
 
 local json = library(native.cjson)
-local DEFAULT_SETTINGS = {}
 globals.cjson = {null = native.null}
-function globals.cjson.encode(value) return json.encode(value, json_settings or DEFAULT_SETTINGS) end
-function globals.cjson.decode(text) return json.decode(text, json_settings or DEFAULT_SETTINGS) end
+function globals.cjson.encode(value) return json.encode(value, json_settings) end
+function globals.cjson.decode(text) return json.decode(text, json_settings) end
 for _, name in next, {'encode_max_depth', 'decode_max_depth', 'encode_number_precision', 'encode_invalid_numbers',
                       'decode_invalid_numbers', 'encode_sparse_array', 'encode_keep_buffer'} do
   globals.cjson[name] = function(value)
@@ -269,15 +267,20 @@ redis.LOG_DEBUG, redis.LOG_VERBOSE, redis.LOG_NOTICE, redis.LOG_WARNING = 0, 1, 
 redis.REPL_NONE, redis.REPL_AOF, redis.REPL_SLAVE, redis.REPL_REPLICA, redis.REPL_ALL = 0, 1, 2, 2, 3
 redis.REDIS_VERSION, redis.REDIS_VERSION_NUM = native.version, native.version_number
 
-function redis.pcall(...)
-  return (checked(run_command({...}, select('#', ...), is_resp3)))
+local function command_function(raises_errors)
+  return function(...)
+    local count, reply, failure = select('#', ...)
+    if count <= DIRECT_ARGUMENTS_MAX then
+      reply, failure = run_command(is_resp3, count, ...)
+    else
+      reply, failure = run_command(is_resp3, count, {...})
+    end
+    if failure then error(failure, 2) end
+    if raises_errors and type(reply) == 'table' and reply.err then error(reply) end
+    return reply
+  end
 end
-
-function redis.call(...)
-  local reply = checked(run_command({...}, select('#', ...), is_resp3))
-  if type(reply) == 'table' and reply.err then error(reply) end
-  return reply
-end
+redis.call, redis.pcall = command_function(true), command_function(false)
 
 function redis.status_reply(text)
   if type(text) ~= 'string' then return {err = 'ERR wrong number or type of arguments'} end
@@ -348,36 +351,39 @@ local function note_line(failure)
   return failure
 end
 
+local all_proxies = {}
+for proxy in next, proxies do all_proxies[#all_proxies + 1] = proxy end
+
 local function refuse_command() return nil, 'a library cannot call commands while it is loaded' end
 
 -- Runs a library, and then its function `entry`. If `entry` is true, returns what the library has registered instead.
-local function run_library(script, keys, arguments, run, entry)
+local function run_library(script, keys, arguments, entry)
   callbacks, registered, run_command = {}, {}, refuse_command
   script()
   if entry == true then return registered end
   local callback = callbacks[string.lower(entry)]
-  callbacks, run_command, is_resp3 = nil, run, false
+  callbacks, run_command, is_resp3 = nil, native.run_command, false
   if not callback then error('the library has not registered the function this time', 0) end
   return (callback(keys, arguments))
 end
 
 -- Returns whether the script has succeeded, its result or error, the line of the error, whether it uses RESP3, and whether the interpreter
 -- can be used again.
-return function(script, keys, arguments, run, entry)
+return function(script, keys, arguments, entry)
   local body = script
   if entry then
-    body = function() return run_library(script, keys, arguments, run, entry) end
+    body = function() return run_library(script, keys, arguments, entry) end
   else
     globals.KEYS, globals.ARGV = keys, arguments
   end
-  run_command, is_resp3, json_settings, gsub_depth, error_line = run, false, nil, 0, nil
+  run_command, is_resp3, json_settings, gsub_depth, error_line = native.run_command, false, nil, 0, nil
   local ok, result = caught(xpcall(body, note_line))
   callbacks, registered = nil, nil
   globals.KEYS, globals.ARGV, run_command, json_settings = nil, nil, nil, nil
   -- Functions such as `table.insert` ignore metatables.
   local is_clean = true
-  for proxy in next, proxies do
-    if next(proxy) ~= nil then is_clean = false end
+  for at = 1, #all_proxies do
+    if next(all_proxies[at]) ~= nil then is_clean = false end
   end
   return ok, result, error_line, is_resp3, is_clean
 end

@@ -2,7 +2,7 @@
 
 use super::convert::{Converter, command_words};
 use super::meter::{Budget, Meter, Stop};
-use super::native::{Call, Native};
+use super::native::{Call, DIRECT_ARGUMENTS_MAX, Native};
 use super::random::Random;
 use super::source::{Digest, Script, check_jumps, compile_steps};
 use super::{binary, json, library, pattern};
@@ -11,7 +11,8 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 use mlua::chunk::ChunkMode;
 use mlua::{Error, Function, HookTriggers, Lua, LuaOptions, Result, StdLib, Table, Value, VmState};
-use std::cell::Cell;
+use std::any::Any;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -37,7 +38,7 @@ thread_local! {
 }
 
 /// Executes the commands of a script.
-pub(super) trait Host {
+pub(super) trait Host: Any {
     /// Executes a command. There is at least one word.
     fn run(&mut self, words: &[Bytes]) -> Reply;
     /// Returns the memory that commands have taken so far, for new values, messages and the states of rows.
@@ -46,8 +47,8 @@ pub(super) trait Host {
     fn extra_time(&self) -> Duration {
         Duration::ZERO
     }
-    /// Receives the number of steps of a finished evaluation.
-    fn count_steps(&mut self, _steps: u64) {}
+    /// Receives the number of steps of a finished evaluation, and its processor time.
+    fn count_work(&mut self, _steps: u64, _time: Duration) {}
     /// Returns whether a command has missed a row, so that the result of the evaluation will be discarded.
     fn is_speculative(&self) -> bool;
 }
@@ -85,18 +86,23 @@ pub(super) fn compile(script: &Script) -> std::result::Result<(), Reply> {
     compiled
 }
 
-/// Evaluates a script, and returns its reply. An error of the script is a reply, too.
+/// Evaluates a script, and returns its reply and the host. An error of the script is a reply, too.
 ///
 /// # Errors
 /// The script was stopped. The effects of its commands must be discarded.
-pub(super) fn evaluate(input: &Input<'_>, host: &mut dyn Host) -> std::result::Result<Reply, Stop> {
+pub(super) fn evaluate<H: Host>(input: &Input<'_>, host: Box<H>) -> (std::result::Result<Reply, Stop>, Box<H>) {
     let mut sandbox = match Sandbox::take() {
         Ok(sandbox) => sandbox,
-        Err(error) => return Ok(error_reply(&error)),
+        Err(error) => return (Ok(error_reply(&error)), host),
     };
-    // After a stop or an error outside of the script, the interpreter is dropped: it may have been interrupted anywhere.
     let result = sandbox.evaluate(input, host);
-    host.count_steps(sandbox.meter.executed_steps());
+    let mut host = sandbox.host.take().expect("the evaluation has set it");
+    host.count_work(sandbox.meter.executed_steps(), sandbox.meter.used_time());
+    (finish(sandbox, result), (host as Box<dyn Any>).downcast().expect("it is the same host"))
+}
+
+/// After a stop or an error outside of the script, the interpreter is dropped: it may have been interrupted anywhere.
+fn finish(sandbox: Sandbox, result: Result<(Reply, bool)>) -> std::result::Result<Reply, Stop> {
     match (result, sandbox.meter.stopped()) {
         (_, Some(stop)) => Err(stop),
         (Err(Error::MemoryError(_)), None) => Err(Stop::Memory),
@@ -119,10 +125,14 @@ fn error_reply(error: &Error) -> Reply {
     }
 }
 
+type HostSlot = RefCell<Option<Box<dyn Host>>>;
+
 struct Sandbox {
     compiled: BTreeMap<Digest, Function>,
     /// The function that `sandbox.lua` returns.
     evaluate: Function,
+    /// Set during an evaluation. Lending it in a scope instead would create the function of `redis.call` each time.
+    host: Rc<HostSlot>,
     meter: Rc<Meter>,
     random: Rc<Random>,
     lua: Lua,
@@ -137,10 +147,11 @@ impl Sandbox {
         let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::new())?;
         let (meter, random) = (Rc::new(Meter::new()), Rc::new(Random::default()));
         // mlua keeps Rust's references on a Lua stack, and ends the process if that cannot grow. So it grows now, without a memory limit.
-        drop((0..2 * COMPILED_MAX).map(|_| lua.globals()).collect::<Vec<_>>());
-        let natives = natives(&lua, &meter, &random)?;
+        drop((0..2 * COMPILED_MAX + DIRECT_ARGUMENTS_MAX).map(|_| lua.globals()).collect::<Vec<_>>());
+        let host = Rc::default();
+        let natives = natives(&lua, &meter, &random, &host)?;
         let evaluate = lua.load(include_str!("sandbox.lua")).set_name("=library").call(natives)?;
-        Ok(Self { compiled: BTreeMap::new(), evaluate, meter, random, lua })
+        Ok(Self { compiled: BTreeMap::new(), evaluate, host, meter, random, lua })
     }
 
     /// Keeps the interpreter for the next script of this thread, unless it is large.
@@ -166,7 +177,10 @@ impl Sandbox {
     }
 
     /// Returns the reply, and whether the interpreter can be used again.
-    fn evaluate(&mut self, input: &Input<'_>, host: &mut dyn Host) -> Result<(Reply, bool)> {
+    fn evaluate(&mut self, input: &Input<'_>, host: Box<dyn Host>) -> Result<(Reply, bool)> {
+        let extra_time = host.extra_time();
+        let is_speculative = host.is_speculative();
+        self.host.replace(Some(host));
         if !self.compiled.contains_key(&input.script.digest) {
             self.meter.start(&self.lua, input.budget);
             self.meter.charge(&self.lua, compile_steps(&input.script.code))?;
@@ -174,8 +188,8 @@ impl Sandbox {
         let script = self.compiled(input.script)?;
         let (lua, meter) = (&self.lua, &*self.meter);
         meter.start(lua, input.budget);
-        meter.allow_time(host.extra_time());
-        if host.is_speculative() {
+        meter.allow_time(extra_time);
+        if is_speculative {
             meter.speculate();
         }
         self.random.reset(input.seed);
@@ -192,16 +206,10 @@ impl Sandbox {
         lua.set_global_hook(HookTriggers::new().every_nth_instruction(HOOK_STEPS), move |lua, _| {
             hook_meter.charge(lua, HOOK_STEPS.into()).map(|()| VmState::Continue)
         })?;
-        let (is_ok, result, line, is_resp3, is_clean): (bool, Value, Option<usize>, bool, bool) =
-            lua.scope(|scope| {
-                let run = scope.create_function_mut(|lua, (arguments, count, is_resp3)| {
-                    Call { lua, meter, name: "call", arguments, count }.run(|call| run_command(call, host, is_resp3))
-                })?;
-                meter.enforce_memory(lua, true)?;
-                let results = self.evaluate.call((script, keys, arguments, run, entry));
-                meter.enforce_memory(lua, false)?;
-                results
-            })?;
+        meter.enforce_memory(lua, true)?;
+        let results = self.evaluate.call((script, keys, arguments, entry));
+        meter.enforce_memory(lua, false)?;
+        let (is_ok, result, line, is_resp3, is_clean): (bool, Value, Option<usize>, bool, bool) = results?;
         let reply = if is_ok {
             Converter::new(lua, meter, is_resp3).reply(&result, 0)?
         } else {
@@ -237,7 +245,7 @@ fn error_text(lua: &Lua, error: Value) -> Result<String> {
 }
 
 /// Returns the functions and constants that `sandbox.lua` builds on.
-fn natives(lua: &Lua, meter: &Rc<Meter>, random: &Rc<Random>) -> Result<Table> {
+fn natives(lua: &Lua, meter: &Rc<Meter>, random: &Rc<Random>, host: &Rc<HostSlot>) -> Result<Table> {
     let natives = lua.create_table()?;
     let version_parts = REDIS_VERSION.split('.').map(|part| part.parse::<u32>().expect("a version has numbers"));
     natives.set("version", REDIS_VERSION)?;
@@ -256,13 +264,23 @@ fn natives(lua: &Lua, meter: &Rc<Meter>, random: &Rc<Random>) -> Result<Table> {
         for &(name, function) in functions {
             let meter = Rc::clone(meter);
             let run =
-                move |lua: &Lua, (arguments, count)| Call { lua, meter: &meter, name, arguments, count }.run(function);
+                move |lua: &Lua, (count, arguments)| Call { lua, meter: &meter, name, arguments, count }.run(function);
             table.set(name, lua.create_function(run)?)?;
         }
         natives.set(library, table)?;
     }
     natives.set("null", Value::NULL)?;
     natives.set("hook_steps", HOOK_STEPS)?;
+    natives.set("direct_arguments_max", DIRECT_ARGUMENTS_MAX)?;
+
+    let own = Rc::clone(meter);
+    let host = Rc::clone(host);
+    let run = move |lua: &Lua, (is_resp3, count, arguments)| {
+        let mut host = host.borrow_mut();
+        let host = host.as_deref_mut().expect("only an evaluation runs Lua code");
+        Call { lua, meter: &own, name: "call", arguments, count }.run(|call| run_command(call, host, is_resp3))
+    };
+    natives.set("run_command", lua.create_function(run)?)?;
 
     let own = Rc::clone(meter);
     natives.set("charge", lua.create_function(move |lua, steps: f64| own.charge(lua, steps as u64))?)?;

@@ -44,7 +44,7 @@ fn run(code: &str) -> Result<Reply, Stop> {
         seed: 1,
         budget: BUDGET,
     };
-    evaluate(&input, &mut Echo::default())
+    evaluate(&input, Box::<Echo>::default()).0
 }
 
 /// Checks lines of the form `script => reply`. The reply is in RESP3 without the lengths of strings, and `…` matches any text.
