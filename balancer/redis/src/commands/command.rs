@@ -215,9 +215,10 @@ impl Command {
         match self {
             Self::Get { then, .. } => *then == AfterGet::Remove,
             Self::Collection(command) => command.pops(),
-            Self::FieldExpiry { op: FieldExpiryOp::Get { .. }, .. }
-            | Self::Stream(StreamCommand::Read(_))
-            | Self::Script(_) => self.writes(),
+            Self::FieldExpiry { op: FieldExpiryOp::Get { expiry, .. }, .. } => {
+                *expiry == Some(Expiry::At { unix_ms: 0 })
+            }
+            Self::Stream(StreamCommand::Read(_)) | Self::Script(_) => self.writes(),
             _ => false,
         }
     }

@@ -401,12 +401,13 @@ fn command_info(spec: &CommandSpec) -> Reply {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::super::blocking::BlockingCommand;
     use super::super::command::Command;
     use super::super::databases::DatabaseCommand;
     use super::*;
     use crate::resp::arguments::wrong_argument_count;
+    use shkv_proto::message::Effect;
 
     #[test]
     fn command_table_matches_the_parsers() {
@@ -438,6 +439,73 @@ mod tests {
             assert_eq!(*keys == NO_KEYS && !flags.contains(&"movablekeys"), is_database_command, "{name}");
         }
         assert!(count >= 136, "{count}");
+    }
+
+    /// Arguments of the commands that ones alone do not satisfy.
+    const ARGUMENTS: [&str; 28] = [
+        "1 2",
+        "1 0 0",
+        "1 2 LEFT LEFT",
+        "1 2 LEFT LEFT 1",
+        "1 1 LEFT",
+        "1 1 1 LEFT",
+        "1 1 MIN",
+        "1 1 1 MIN",
+        "1 BEFORE 1 1",
+        "1 FIELDS 1 1",
+        "1 1 FIELDS 1 1",
+        "1 FIELDS 1 1 1",
+        "1 - +",
+        "1 * 1 1",
+        "1 MAXLEN 1",
+        "AND 1 1",
+        "USAGE 1",
+        "ENCODING 1",
+        "STREAM 1",
+        "CREATE 1 1 0",
+        "STREAMS 1 0",
+        "GROUP 1 1 STREAMS 1 >",
+        "1 FROMMEMBER 1 BYRADIUS 1 m",
+        "1 1 FROMMEMBER 1 BYRADIUS 1 m",
+        "1 1 1 m",
+        "1 1 1 1 m",
+        "1 PERSIST",
+        "1 EX 1 FIELDS 1 1",
+    ];
+
+    /// Returns the name, the flags and the parsed forms of each command on keys.
+    pub(crate) fn samples() -> impl Iterator<Item = (&'static str, &'static [&'static str], Vec<Command>)> {
+        let on_keys = |spec: &&CommandSpec| spec.keys != NO_KEYS || spec.flags.contains(&"movablekeys");
+        let is_parsed_elsewhere = |name: &str| ["eval", "fcall", "watch", "move"].iter().any(|it| name.starts_with(it));
+        let specs =
+            COMMANDS.iter().filter(on_keys).filter(move |it| it.flags != PUBSUB && !is_parsed_elsewhere(it.name));
+        specs.map(|CommandSpec { name, flags, .. }| {
+            let ones = (1..7).map(|count| vec!["1"; count]);
+            let lists = ones.chain(ARGUMENTS.map(|line| line.split(' ').collect()));
+            let parse = |list: Vec<&'static str>| {
+                super::super::nested::parse(&name.to_uppercase(), &Vec::from_iter(list.into_iter().map(Bytes::from)))
+                    .ok()?
+            };
+            (*name, *flags, lists.filter_map(parse).filter(|it| !matches!(it, Command::Reply(_))).collect())
+        })
+    }
+
+    #[test]
+    fn flags_agree_with_what_commands_do() {
+        let mut wrong = Vec::new();
+        for (name, flags, forms) in samples() {
+            let grows = forms.iter().any(|command| command.effect() == Effect::Grows);
+            let only_frees = forms.iter().all(|command| command.effect() == Effect::Frees);
+            let pops = ["pop", "lmove", "getdel", "xreadgroup"].iter().any(|part| name.contains(part));
+            let checks = [
+                ("has a sample", !forms.is_empty()),
+                ("writes", forms.iter().any(Command::writes) == flags.contains(&"write")),
+                ("effect", if flags.contains(&"denyoom") { !only_frees } else { !grows }),
+                ("takes", forms.iter().any(Command::takes) == pops),
+            ];
+            wrong.extend(checks.into_iter().filter(|(_, holds)| !holds).map(|(check, _)| (name, check)));
+        }
+        assert_eq!(wrong, []);
     }
 
     #[test]

@@ -153,6 +153,14 @@ mod tests {
     }
 
     #[test]
+    fn flags_agree_with_the_cost_of_commands() {
+        for (name, flags, forms) in crate::commands::table::tests::samples() {
+            let contrary = if flags.contains(&"write") { WorkClass::Read } else { WorkClass::Write };
+            assert!(forms.iter().any(|command| class_of(command) != contrary), "{name}");
+        }
+    }
+
+    #[test]
     fn turns_get_shorter_with_waiting_connections_and_cost() {
         let length = |line, queued| {
             let mut segment = Segment::default();

@@ -65,7 +65,7 @@ impl Queues {
             request.ticket = table.next_ticket;
             table.next_ticket += 1;
             let last = batches.last_mut().filter(|last| last.accepts(&request));
-            let holder = last.as_ref().map(Batch::id);
+            let holder = last.as_deref().map(Batch::id);
             let mut queues = request.keys.iter().filter_map(|key| table.queues.get(key)).peekable();
             let is_free = queues.peek().is_none();
             let follows_last = queues.all(|queue| queue.holder == holder && queue.tickets.is_empty());

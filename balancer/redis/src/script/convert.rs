@@ -135,7 +135,10 @@ pub(super) fn command_words(call: &Call<'_>) -> Result<std::result::Result<Vec<B
     let mut buffer = BytesMut::with_capacity(WORDS_BYTES);
     for position in 1..=call.count {
         let append = |value: &Value| match (value, as_number(value)) {
-            (Value::String(string), _) => Some(buffer.extend_from_slice(&string.as_bytes())),
+            (Value::String(string), _) => {
+                buffer.extend_from_slice(&string.as_bytes());
+                Some(())
+            }
             // Commands that expect an integer would refuse `-0` and `1e+18`.
             (_, Some(number)) if number.fract() == 0.0 && number.abs() < i64::MAX as f64 => {
                 write!(buffer, "{}", number as i64).ok()

@@ -81,7 +81,10 @@ impl Search<'_> {
         let (position, length) = (self.call.number_or(3, 1.0)? as i64, self.text.len() as i64);
         let start = if position < 0 { position + length } else { position - 1 }.clamp(0, length) as usize;
         let is_special = |byte: &u8| b"^$*+?.([%-".contains(byte);
-        if may_be_plain && (self.call.arguments.raw_get(4)? || !until_zero(pattern).iter().any(is_special)) {
+        if may_be_plain
+            && (self.call.inspect(4, |is_plain| !matches!(is_plain, Value::Nil | Value::Boolean(false)))?
+                || !until_zero(pattern).iter().any(is_special))
+        {
             self.find_plain(start, pattern)?;
         } else {
             self.scan(start, pattern, true, 1)?;
@@ -329,7 +332,7 @@ mod tests {
         fn dry_run_ends_where_lua_does(cases in vec(("[aaabb \\]%^\\x00\\x0b-]{0,8}", vec(select(PARTS), 0..6)), 100)) {
             let (lua, meter) = (Lua::new(), Meter::new());
             meter.start(&lua, Budget { time: std::time::Duration::from_secs(3_600), ..Budget::of(crate::storage::capacity::Capacity::Large) });
-            let call = Call { lua: &lua, meter: &meter, name: "find", arguments: lua.create_table().unwrap(), count: 0 };
+            let call = Call { lua: &lua, meter: &meter, name: "find", arguments: Default::default(), count: 0 };
             let find: Function = lua.load("return string.find").eval().unwrap();
             for (text, parts) in cases {
                 let pattern = parts.concat();

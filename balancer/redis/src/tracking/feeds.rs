@@ -423,7 +423,7 @@ impl Tracking {
     async fn expire_fields(&self, key: Key) {
         let op = FieldExpiryOp::Reclaim { count_max: RECLAIMED_FIELDS_MAX };
         let transaction = Transaction::of(key.0, Command::FieldExpiry { key: key.1.clone(), op });
-        match tokio::time::timeout(CHECK_INTERVAL, self.executor.execute(transaction, &Caller::Trusted)).await {
+        match timeout(CHECK_INTERVAL, self.executor.execute(transaction, &Caller::Trusted)).await {
             Ok(Ok(Some(committed))) if matches!(committed.replies[..], [Reply::Int(1..)]) => {}
             Ok(_) | Err(_) => self.table.lock().invalidate(&key),
         }

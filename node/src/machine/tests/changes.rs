@@ -251,7 +251,7 @@ fn timed_patch_replaces_the_expiry() {
     }
     let ops = vec![patch_of(b"a", Expiry::At { unix_ms: 1_020 }), patch_of(b"b", Expiry::Never)];
     let head = batch(ops, None);
-    assert!(crate::machine::check_level(WriteKind::Batch, &head, Feature::TimedPatches.level() - 1).is_err());
+    assert!(check_level(WriteKind::Batch, &head, Feature::TimedPatches.level() - 1).is_err());
     assert_eq!(revision(apply_one(&mut view, WriteKind::Batch, head, &patch.repeat(2))), 4);
     clock(&mut view, 1_019);
     assert_eq!(get(&view, b"a"), Some((3, b"new".to_vec())));

@@ -1,6 +1,6 @@
 //! Scenarios for the rounds of Redis commands: shared ones, those on a member's own rows, and those that stall.
 
-use super::fairness::connect;
+use super::fairness::{Connection, connect};
 use super::members::start_own_balancer;
 use super::overload::{PATIENCE, execute, prepare, run_on_one_shard};
 use super::{ClientResult, Scenario, run_directed};
@@ -64,6 +64,10 @@ fn start_at_leader(run: &mut Run) -> (usize, String, String) {
     (leader, own, other)
 }
 
+async fn increment((key, redis): (usize, &mut Connection)) -> Result<String, String> {
+    execute(redis, format!("HINCRBY shared/{key} n 1")).await
+}
+
 fn share_rounds(run: &mut Run) {
     const KEYS: usize = 12;
     const TURNS: usize = 30;
@@ -72,7 +76,6 @@ fn share_rounds(run: &mut Run) {
         let mut sharing = join_all((0..KEYS).map(|_| connect(&own))).await;
         let mut rivals = join_all((0..KEYS).map(|_| connect(&other))).await;
         let mut intruder = connect(&own).await;
-        let increment = async |(key, redis)| execute(redis, format!("HINCRBY shared/{key} n 1")).await;
         for turn in 0..TURNS {
             let shared = async {
                 // The commit of a rival must come between the read and the commit of a round.

@@ -25,7 +25,7 @@ impl Shard {
     /// Runs a command as the executor does: again until no page is missing.
     fn execute(&mut self, command: &Command) -> Reply {
         let mut rows = RowSet::new(self.now, 7, Pages::default());
-        command.each_key(|key| rows.load(key.clone(), self.row(key).map(|row| (1, row))));
+        command.each_key(|key| _ = rows.load(key.clone(), self.row(key).map(|row| (1, row))));
         self.transferred_pages = 0;
         let reply = loop {
             let reply = rows.run(command);
