@@ -344,7 +344,6 @@ fn wait_behind_upload(run: &mut Run) {
 /// Sends the start of a request as a subscriber, and closes. A message then causes a reset, which must end the wait.
 async fn vanish_while_waiting(addr: &str, start: &[u8]) -> ClientResult {
     let mut gone = connect(addr).await;
-    execute(&mut gone, "CLIENT SETNAME gone".into()).await?;
     execute(&mut gone, "SUBSCRIBE news".into()).await?;
     gone.write_all(start).await?;
     sleep(Duration::from_secs(1)).await;
@@ -352,8 +351,8 @@ async fn vanish_while_waiting(addr: &str, start: &[u8]) -> ClientResult {
     let mut other = connect(addr).await;
     execute(&mut other, "PUBLISH news 1".into()).await?;
     sleep(Duration::from_secs(1)).await;
-    match execute(&mut other, "CLIENT LIST".into()).await? {
-        clients if clients.contains("name=gone") => Err("memory: a connection waits after its reset".into()),
+    match execute(&mut other, "PUBSUB NUMSUB news".into()).await? {
+        subscribers if subscribers != "news 0" => Err("memory: a connection waits after its reset".into()),
         _ => Ok(()),
     }
 }
