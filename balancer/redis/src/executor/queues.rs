@@ -2,7 +2,7 @@
 //! have the order of arrival, so there is neither deadlock nor starvation. A request that turns out to need more keys returns to the
 //! queues at the place of its arrival. Pure.
 
-use super::transaction::Request;
+use super::transaction::{NO_TICKET, Request};
 use parking_lot::Mutex;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque, hash_map};
@@ -62,8 +62,7 @@ impl Queues {
         let mut batches: Vec<Batch> = Vec::new();
         let mut rest = requests.into_iter();
         while let Some(mut request) = rest.next() {
-            request.ticket = table.next_ticket;
-            table.next_ticket += 1;
+            table.draw_ticket(&mut request);
             let last = batches.last_mut().filter(|last| last.accepts(&request));
             let holder = last.as_deref().map(Batch::id);
             let mut queues = request.keys.iter().filter_map(|key| table.queues.get(key)).peekable();
@@ -130,8 +129,17 @@ impl Queues {
 }
 
 impl Table {
+    /// Gives a request the last place, unless it has one.
+    fn draw_ticket(&mut self, request: &mut Request) {
+        if request.ticket == NO_TICKET {
+            request.ticket = self.next_ticket;
+            self.next_ticket += 1;
+        }
+    }
+
     /// Adds a request to the queues of its keys. Returns its ticket.
-    fn insert(&mut self, request: Request) -> u64 {
+    fn insert(&mut self, mut request: Request) -> u64 {
+        self.draw_ticket(&mut request); // a read that has started at once has none
         let ticket = request.ticket;
         for key in &request.keys {
             let tickets = &mut self.queues.entry(*key).or_default().tickets;

@@ -9,8 +9,10 @@ use crate::sim::redis_workload::{Reply, send_pipeline_within};
 use crate::sim::run::Run;
 use crate::sim::swap_workload::SWAPS_FROM;
 use futures_util::future::{join, join_all, join3};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio::sync::SetOnce;
 use tokio::time::{Instant, sleep};
 
 /// Clients of the leader's member increment their own keys at the same moments, and so do clients of another balancer.
@@ -18,7 +20,7 @@ use tokio::time::{Instant, sleep};
 pub const SHARED_ROUNDS: Scenario =
     Scenario { name: "shared-rounds", run: |seed, bug| run_on_one_shard(seed, bug, share_rounds) };
 
-/// A member's leader is replaced while it is cut off. Commands at that member must not see its old rows.
+/// A member's leader is replaced while it is frozen and cut off. Commands at that member must not see its old rows.
 pub const STALE_OWN_ROWS: Scenario =
     Scenario { name: "stale-own-rows", run: |seed, bug| run_on_one_shard(seed, bug, read_at_old_leader) };
 
@@ -70,7 +72,7 @@ async fn increment((key, redis): (usize, &mut Connection)) -> Result<String, Str
 
 fn share_rounds(run: &mut Run) {
     const KEYS: usize = 12;
-    const TURNS: usize = 30;
+    const TURNS: usize = 100;
     let (_, own, other) = start_at_leader(run);
     run.run_clients("clients that share rounds", async move {
         let mut sharing = join_all((0..KEYS).map(|_| connect(&own))).await;
@@ -98,23 +100,34 @@ fn share_rounds(run: &mut Run) {
 }
 
 fn read_at_old_leader(run: &mut Run) {
+    const READS: [&str; 2] = ["HGET own a", "EVAL return(redis.call('HGET','own','a')) 1 first"];
     let (leader, own, other) = start_at_leader(run);
+    let is_replaced = Arc::new(SetOnce::new());
+    let may_read = is_replaced.clone();
+    let values = run.start_task(async move {
+        let read = async |line: &str| {
+            let mut redis = connect(&own).await;
+            may_read.wait().await;
+            execute(&mut redis, line.into()).await
+        };
+        join_all(READS.map(read)).await
+    });
+    run.run_for(200);
+    let host = run.cluster.nodes[leader].host;
+    run.sim.pause(host, true);
     run.isolate_node(leader);
-    // Without the map and the heartbeats, its balancer keeps it for the leader.
     for balancer in run.cluster.balancers.clone() {
         run.sim.net.cut(run.sim.hosts[balancer].ip, run.node_ip(leader));
     }
-    run.run_clients("clients of both sides", async move {
-        let reads = ["HGET own a", "EVAL return(redis.call('HGET','own','a')) 1 first"];
-        let mut readers = join_all(reads.map(|_| connect(&own))).await;
+    run.run_clients("a client of the new leader", async move {
         while execute(&mut connect(&other).await, "HSET own a new".into()).await.is_err() {}
-        let read = async |(redis, line): (_, &str)| execute(redis, line.into()).await;
-        let values = join_all(readers.iter_mut().zip(reads).map(read)).await;
-        if values.contains(&Ok("old".into())) {
-            return Err("redis: a member has read a stale row of its own node".into());
-        }
-        Ok(())
+        Ok(is_replaced.set(())?)
     });
+    run.run_for(200); // the reads wait in the sockets of the frozen member
+    run.sim.pause(host, false);
+    if run.finish_task("the reads", &values).is_some_and(|values| values.contains(&Ok("old".into()))) {
+        run.violations.push("redis: a member has read a stale row of its own node".into());
+    }
 }
 
 fn pop_in_stall(run: &mut Run) {
