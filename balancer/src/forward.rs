@@ -294,7 +294,7 @@ fn retry(request: Request, error: CallError, completion: impl Completion) {
     tasks.spawn(boxed(async move { completion.complete(retry_until_known(&cluster, request, error).await) }));
 }
 
-/// Like [`retry_until_done`]. If a write's time ends with an unknown outcome, it goes on while its caller waits.
+/// Like [`retry_until_done`]. If a write's time ends with an unknown outcome, it continues while its caller waits.
 async fn retry_until_known(
     cluster: &Arc<Cluster>,
     mut request: Request,
@@ -304,7 +304,7 @@ async fn retry_until_known(
         let result = retry_until_done(cluster, &request, error).await;
         let (Err(Failure::Unknown { .. }), Some(wait)) = (&result, &request.outcome_wait) else { return result };
         let now = Instant::now();
-        // Before the deadline, the shard itself has said that it cannot tell.
+        // An unknown outcome before the deadline is final: the shard no longer stores it.
         let has_stalled = now + call::PAUSE_MAX >= request.span(cluster).deadline;
         let has_time = now < request.received + PATIENCE_MAX && !cluster.stop.is_cancelled();
         if !(has_stalled && has_time && wait.goes_on()) {

@@ -51,6 +51,16 @@ async fn get_many_returns_rows_in_the_order_of_the_keys() {
 }
 
 #[tokio::test]
+async fn refused_upload_is_not_retried_without_time_to_send_it() {
+    let (fake, addr) = Fake::start(1, true).await;
+    let client = Client::connect([addr]).await.unwrap();
+    fake.is_busy.store(true, Ordering::SeqCst);
+    let error = client.put("k", vec![0; 15 << 20]).deadline(Duration::from_millis(3_700)).await.unwrap_err();
+    assert!(matches!(error, Error::Unavailable { .. }), "{error}");
+    assert_eq!(fake.ids.lock().len(), 1);
+}
+
+#[tokio::test]
 async fn delete_range_continues_after_a_failure() {
     let (fake, addr) = Fake::start(4, true).await;
     let client = Client::connect([addr]).await.unwrap();

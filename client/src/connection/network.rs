@@ -74,7 +74,8 @@ pub(super) async fn attempt(
     if !matches!(request.kind, Kind::Changes | Kind::TakeSnapshot) {
         until = until.min(now + attempt_max(next.number)); // the others wait on the server until their own timeout
     }
-    until = deadline.min(until + TIME_PER_MIB * (request.tail.len() >> 20) as u32);
+    let transfer_time = TIME_PER_MIB * (request.tail.len() >> 20) as u32;
+    until = deadline.min(until + transfer_time);
     match send(link, frame, now, until).await.map_err(CallError::from).and_then(|answer| Ok(done_or_failure(answer)?)) {
         Ok(answer) => {
             if answer.header.epoch > view.routes.map().epoch {
@@ -86,6 +87,10 @@ pub(super) async fn attempt(
                 view.routes.note_leader(shard, peer.node);
             }
             Ok(answer)
+        }
+        // A retry that the deadline cuts off would turn this refusal into an unknown outcome.
+        Err(CallError::Failure(busy @ Failure::Busy { .. })) if Instant::now() + transfer_time > deadline => {
+            Err(AttemptError::Final(busy))
         }
         Err(error) => {
             // Rights belong to a name, and servers check them before the fence.

@@ -49,6 +49,8 @@ pub struct Fake {
     pub abort_next: AtomicU32,
     /// Whether writes are refused, as on a full disk.
     pub refuses_writes: AtomicBool,
+    /// Whether writes fail as busy.
+    pub is_busy: AtomicBool,
     /// Whether requests for merged pages are refused.
     pub refuses_merge: AtomicBool,
     /// Number of merged pages.
@@ -108,6 +110,7 @@ impl Fake {
             lose_responses: AtomicU32::new(0),
             abort_next: AtomicU32::new(0),
             refuses_writes: AtomicBool::new(false),
+            is_busy: AtomicBool::new(false),
             refuses_merge: AtomicBool::new(false),
             merged: AtomicU32::new(0),
             ids: Mutex::default(),
@@ -298,6 +301,9 @@ impl Fake {
         self.ids.lock().push(id);
         if take_one(&self.abort_next) {
             return Err(Failure::aborted("a key is locked"));
+        }
+        if self.is_busy.load(Ordering::SeqCst) {
+            return Err(Failure::Busy { retry_after_ms: 1, text: "no memory".into() });
         }
         if self.refuses_writes.load(Ordering::SeqCst) {
             return Err(Failure::refusal(RefusalCode::DiskFull, "the disk is full"));

@@ -1,8 +1,8 @@
 //! Sends a command whose reply finds no memory back to waiting, with the later commands of its connection.
 //!
 //! These *deferred* commands have had no effect, and hold no key and no room. They resume in rounds of known size, as
-//! the client reads. A concurrent read is deferred when its reply arrives, and repeated. A read in the executor's queues
-//! would then see the writes that follow it, so its round asks before the commit.
+//! the client reads. A concurrent read is deferred when its reply arrives, and repeated. A read in the executor's
+//! queues would then see the writes that follow it, so its round asks before the commit.
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for the start of commands")]
 
@@ -107,7 +107,8 @@ impl Connection {
     /// Waits until the client has read most of its replies, and the member has memory for the next ones.
     ///
     /// # Errors
-    /// The failure of the commands that wait: the client has left or cannot read, the member stops, or no memory becomes free.
+    /// The failure of the commands that wait: the client has left or cannot read, the member stops, or no memory
+    /// becomes free.
     async fn reserve_round(&self, bytes: usize) -> Result<Charge, Failure> {
         tokio::select! { // both arms only wait
             biased;
@@ -152,8 +153,8 @@ impl Connection {
         }
     }
 
-    /// Runs a step of the reader. If commands are deferred, the step may wait for a client that sends its whole pipeline
-    /// before it reads, so this reads ahead.
+    /// Runs a step of the reader. If commands are deferred, the step may wait for a client that sends its whole
+    /// pipeline before it reads, so this reads ahead.
     pub(super) async fn reading_ahead<T>(&self, input: &mut Input, step: Pin<&mut impl Future<Output = T>>) -> T {
         let read_ahead = async {
             loop {

@@ -71,7 +71,7 @@ pub(crate) struct Pending {
     pub(crate) has_sender: bool,
     /// Whether the reader is still starting commands. Until it has finished, replies are buffered, so that they are sent in one write.
     pub(crate) is_reading: bool,
-    /// Whether the outbox has replies for which nobody has woken its writer.
+    /// Whether the outbox has replies whose writer was not woken yet.
     pub(super) has_unwritten: bool,
     /// Whether the reader waits for a command to complete.
     pub(crate) has_waiter: bool,

@@ -146,7 +146,7 @@ impl Group {
         Self { is_shared: true, ..Self::alone(executor, Batch { requests: requests.into(), keys }) }
     }
 
-    /// Executes the batch. If just one batch has waited for it, as at a busy key, it goes on with that one.
+    /// Executes the batch. If just one batch has waited for it, as at a busy key, it continues with that one.
     pub(super) async fn run(mut self) {
         loop {
             self.keys.sort_unstable();
@@ -267,7 +267,7 @@ impl Group {
         }
     }
 
-    /// Lets the requests of a shared round that has failed run alone: those that name a missed key, or else all.
+    /// Lets the requests of a shared round that has failed run alone: the requests that name a missed key, or else all.
     fn end_sharing(&mut self, missed: &[Bytes]) {
         let database = self.requests[0].transaction.database;
         let missed = BTreeSet::from_iter(missed.iter().map(|key| key_id(database, key)));

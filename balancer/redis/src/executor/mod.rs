@@ -3,7 +3,8 @@
 //! The balancer reads the rows, evaluates the function, and commits the results on the condition that the rows have not changed
 //! (`group`, `commit`). Transactions of one balancer that name the same key do not conflict: they wait in a queue (`queues`), and
 //! all that have waited are evaluated in order and committed together. A contended key therefore costs one write per round
-//! trip, however many clients use it. Unrelated transactions of a shard that are ready together share a round, too (`sharing`).
+//! trip, however many clients use it. Unrelated transactions of a shard that are ready together share a round, too
+//! (`sharing`).
 //!
 //! # Fairness
 //! * In one balancer, the commands on a key take effect in the order of their arrival. A script that turns out to use a key that it has
@@ -11,8 +12,9 @@
 //! * Between balancers, a command that has lost conflicts for 150 ms stops the later commands of the others on its keys (`turns`).
 //!
 //! # Time
-//! A waiting command has no deadline. Each request of a round waits [`crate::COMMAND_TIMEOUT`] for its shard to advance.
-//! If it fails, so do the commands that wait behind the round. `docs/internals/redis-connection.md` has the contract.
+//! A waiting command has no deadline. Each request of a round waits [`crate::COMMAND_TIMEOUT`] for its shard to
+//! advance. If it fails, so do the commands that wait behind the round. `docs/internals/redis-connection.md` has the
+//! contract.
 //!
 //! # Where commands are evaluated
 //! The alternative is to evaluate commands in the state machine of a shard. That saves the read, and has no conflicts between balancers.
@@ -94,7 +96,7 @@ pub(crate) struct Executor {
     pub(crate) cursors: Cursors,
     /// Clients that block until an item arrives.
     pub(crate) waiters: Waiters,
-    /// Number of evaluations of scripts, including those that were discarded.
+    /// Number of evaluations of scripts, including discarded ones.
     pub(crate) script_runs: AtomicU64,
     /// Paces evaluations. They do not share a queue with the commands that have yet to start.
     pacer: Pacer,

@@ -80,7 +80,8 @@ impl Queues {
         batches
     }
 
-    /// Holds more keys for the batch of `ticket`, unless one is held, or an earlier request waits for it. Returns whether it has.
+    /// Holds more keys for the batch of `ticket`, unless one is held, or an earlier request waits for it. Returns
+    /// whether it has.
     pub(super) fn try_hold(&self, keys: &[u64], ticket: u64) -> bool {
         let queues = &mut self.0.lock().queues;
         let is_free =
@@ -92,7 +93,8 @@ impl Queues {
         are_free
     }
 
-    /// Releases the keys of a batch, and returns its unfinished requests to the queues. Returns the batches that can start.
+    /// Releases the keys of a batch, and returns its unfinished requests to the queues. Returns the batches that can
+    /// start.
     pub(super) fn release(&self, Batch { requests, keys }: Batch) -> Vec<Batch> {
         let table = &mut *self.0.lock();
         let mut tickets: BTreeSet<u64> = requests.into_iter().map(|request| table.insert(request)).collect();
@@ -101,8 +103,8 @@ impl Queues {
         tickets.into_iter().filter_map(|ticket| table.start(ticket)).collect()
     }
 
-    /// Removes the requests that wait for one of the keys, and the later ones of their connections. Returns them, and the
-    /// batches that can start.
+    /// Removes the requests that wait for one of the keys, and the later ones of their connections. Returns them, and
+    /// the batches that can start.
     pub(super) fn remove_behind(&self, keys: &[u64]) -> (Vec<Request>, Vec<Batch>) {
         let table = &mut *self.0.lock();
         let mut blocked = BTreeSet::from_iter(keys.iter().copied());

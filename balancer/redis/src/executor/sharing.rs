@@ -74,7 +74,7 @@ impl Executor {
         first.run().await;
     }
 
-    /// Divides batches into those that share a round.
+    /// Divides batches into rounds.
     fn join(&self, ready: Vec<(Batch, usize)>) -> Vec<Vec<Batch>> {
         let is_only = ready.len() == 1;
         let mut databases = BTreeMap::new();
@@ -104,7 +104,7 @@ impl Executor {
         rounds
     }
 
-    /// Returns the only shard of a batch, unless the batch is known to need a request to read, or to wait for a lock.
+    /// Returns the only shard of a batch, unless the batch will need a request to read, or wait for a lock.
     fn shard_to_share(&self, batch: &Batch, own_rows: &mut OwnRows) -> Option<ShardId> {
         let database = batch.requests[0].transaction.database;
         let has_one_shard = own_rows.has_one_shard();

@@ -1,7 +1,8 @@
 //! What happens to commands when the shard of a round has finished nothing for [`crate::COMMAND_TIMEOUT`].
 //!
 //! The commands that wait behind the round are refused. The round itself fails too, unless it may have been committed
-//! and a client would lose something by not knowing. Its commit is then retried by its write id while that client stays.
+//! and a client would lose something by not knowing. Its commit is then retried by its write id while that client
+//! stays.
 
 use super::Executor;
 use super::client::Client;

@@ -201,7 +201,7 @@ impl Pending {
 /// Deferred commands that start again.
 pub(in crate::connection) enum Round {
     Reads(StartedReads),
-    /// Requests for the executor's queues, and the number after that of the last one.
+    /// Requests for the executor's queues, and the end of their numbers.
     Requests {
         requests: Vec<Request>,
         end: u64,

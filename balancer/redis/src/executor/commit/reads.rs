@@ -1,4 +1,4 @@
-//! Loads the rows and pages of a round: those that are at hand at once, and the others by requests.
+//! Loads the rows and pages of a round: at once if they are at hand, and otherwise by requests.
 
 use super::{Access, must_run_alone};
 use crate::commands::command::Command;
@@ -143,7 +143,8 @@ impl Access<'_> {
         Ok(())
     }
 
-    /// Loads the rows of `keys`, which are sorted, together with those that a script is likely to need and the caller may read.
+    /// Loads the rows of `keys`, which are sorted, together with those that a script is likely to need and the caller
+    /// may read.
     pub(in crate::executor) async fn read_with_likely(
         &mut self,
         keys: &[Bytes],
@@ -215,7 +216,8 @@ impl Access<'_> {
         Ok(loaded)
     }
 
-    /// Fails if no row has changed since it was read. A page that does not match its root is then lost, and a retry would not help.
+    /// Fails if no row has changed since it was read. A page that does not match its root is then lost, and a retry
+    /// would not help.
     pub(super) async fn check_roots_changed(&mut self, rows: &RowSet) -> Result<(), Failure> {
         let (keys, versions): (Vec<Bytes>, Vec<Option<u64>>) = rows
             .states

@@ -1,7 +1,7 @@
 //! The members of a sorted set with their scores: [flat](super::flat_scores) while it is small, or in a tree. Pure.
 //!
-//! In a tree, each member has two items. The first half of the tree maps members to scores; its keys are those of a hash. The second half is sorted
-//! by score, then by member.
+//! In a tree, each member has two items. The first half of the tree maps members to scores; its keys are those of a
+//! hash. The second half is sorted by score, then by member.
 
 use super::fields::{cursor_of, hashed, scan_tree};
 use super::flat_scores::FlatScores;
