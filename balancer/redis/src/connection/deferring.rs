@@ -59,6 +59,10 @@ impl Client for Connection {
         (self.peer_state() != PeerState::Open).then(|| self.has_departed().boxed())
     }
 
+    fn note_stall(&self) {
+        self.pending.lock().note_stall();
+    }
+
     fn stays(&self) -> bool {
         self.peer_state() == PeerState::Open && !self.outbox.is_closed() && !self.should_look_elsewhere()
     }

@@ -153,6 +153,11 @@ impl Pending {
         self.release_permit(number);
     }
 
+    /// Refuses the work that waits in the lane of the oldest commands.
+    pub(super) fn note_stall(&self) {
+        self.permits.front().into_iter().for_each(|(_, permit)| permit.fail());
+    }
+
     fn release_permit(&mut self, number: u64) {
         if let Ok(at) = self.permits.binary_search_by_key(&number, |(last, _)| *last) {
             self.permits.remove(at);

@@ -32,6 +32,9 @@ pub(crate) trait Client: std::fmt::Debug + Send + Sync {
     /// Returns a check whether the client may have continued at another member; `None` while it is connected.
     fn departure(&self) -> Option<BoxFuture<'_, bool>>;
 
+    /// Reports that a round has stalled without failing, so that the commands which wait for its room are refused.
+    fn note_stall(&self);
+
     /// Returns whether the client is connected, and had better wait than look for another member.
     fn stays(&self) -> bool;
 }

@@ -11,10 +11,11 @@ use shkv_net::local::OutcomeWait;
 use shkv_net::platform::{FAULT_OUTCOME_NOT_AWAITED, has_fault};
 use std::sync::Arc;
 
-/// The clients that wait for the outcome of a commit.
+/// A commit for whose outcome clients wait.
 pub(super) struct AwaitedOutcome {
     executor: Arc<Executor>,
-    clients: Vec<Arc<dyn Client>>,
+    /// The client of each request, and whether that request awaits its outcome.
+    clients: Vec<(Arc<dyn Client>, bool)>,
     /// The keys that the round holds.
     keys: Vec<u64>,
 }
@@ -22,16 +23,19 @@ pub(super) struct AwaitedOutcome {
 impl AwaitedOutcome {
     /// Returns `None` if none of the requests [awaits its outcome](Request::awaits_outcome).
     pub(super) fn of(executor: &Arc<Executor>, requests: &[Request], keys: &[u64]) -> Option<Arc<dyn OutcomeWait>> {
-        let awaiting = requests.iter().filter(|request| request.awaits_outcome());
-        let clients = Vec::from_iter(awaiting.filter_map(|request| request.client.clone()));
-        (!clients.is_empty()).then(|| Arc::new(Self { executor: executor.clone(), clients, keys: keys.to_vec() }) as _)
+        if !requests.iter().any(Request::awaits_outcome) {
+            return None;
+        }
+        let clients = requests.iter().filter_map(|it| Some((it.client.clone()?, it.awaits_outcome()))).collect();
+        Some(Arc::new(Self { executor: executor.clone(), clients, keys: keys.to_vec() }))
     }
 }
 
 impl OutcomeWait for AwaitedOutcome {
     fn goes_on(&self) -> bool {
         self.executor.refuse_behind(&self.keys);
-        self.clients.iter().any(|client| client.stays()) && !has_fault(FAULT_OUTCOME_NOT_AWAITED)
+        self.clients.iter().for_each(|(client, _)| client.note_stall());
+        self.clients.iter().any(|(client, awaits)| *awaits && client.stays()) && !has_fault(FAULT_OUTCOME_NOT_AWAITED)
     }
 }
 
