@@ -10,6 +10,7 @@ use crate::sim::workload::connect_with;
 use futures_util::future::{join, join_all};
 use rand::RngExt;
 use shkv_client::ClientConfig;
+use shkv_net::member::Scale;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,8 +18,18 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep};
 
 /// The disks become so slow that the writes in flight take longer than the timeout of a command. All succeed.
-pub const THROTTLED_WRITES: Scenario =
-    Scenario { name: "throttled-writes", run: |seed, bug| run_on_one_shard(seed, bug, throttle_writes) };
+pub const THROTTLED_WRITES: Scenario = Scenario {
+    name: "throttled-writes",
+    run: |seed, bug| {
+        let configure = |run: &mut Run| {
+            run.cluster.shards = 1;
+            run.cluster.replace_after = Duration::from_secs(600);
+            run.cluster.sentinel_port = Some(26_379);
+            run.sim.windows = Some(Scale::Usual); // a tiny window starts too few writes for that
+        };
+        run_directed(SWAPS_FROM + seed % (1 << 32), bug, configure, throttle_writes)
+    },
+};
 
 /// Each read from a disk takes longer than a link waits for a silent node. A lone client's commands all succeed.
 pub const COLD_READS: Scenario = Scenario {
@@ -61,7 +72,7 @@ fn throttle_writes(run: &mut Run) {
             host.disk_delay_ms.store(ms, Ordering::Relaxed);
         }
     };
-    set_delay(run, 170);
+    set_delay(run, 240);
     let reader_addr = addr.clone();
     run.run_clients("writers on slow disks", async move {
         let set = async |number: usize| {
