@@ -35,16 +35,12 @@ pub(super) const CLAIMED_KEYS_MAX: usize = 4_096;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval at which it reads them otherwise, because its commands may be waiting for their end.
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Time after its last write for which a balancer polls.
-const POLL_TIME: Duration = Duration::from_secs(30);
 /// Time after which the other balancers have noticed a claim, and their writes in flight have ended.
 const NOTICE_TIME: PeerTime = PeerTime::new(Duration::from_millis(75), 2);
 /// Interval at which a claim is renewed, and timeout of all requests.
 const RENEWAL_INTERVAL: PeerTime = PeerTime::new(Duration::from_millis(500), 4);
 /// Time to live of a claim. It bounds the delay of others after a balancer has crashed.
 const CLAIM_TTL: PeerTime = PeerTime::new(Duration::from_millis(1_500), 12);
-/// Timeout of the creation of the keyspace.
-const CREATION_TIMEOUT: PeerTime = PeerTime::new(Duration::from_secs(2), 16);
 
 /// The claims of the other balancers.
 #[derive(Debug)]
@@ -116,35 +112,27 @@ impl Turns {
         Claim { _ends: ends }
     }
 
-    /// Reads the claims while this balancer writes, until the future is dropped.
+    /// Reads the claims while this balancer writes or others have claims, until the future is dropped. So the first write
+    /// after a pause can defeat a claim once.
     pub(super) async fn poll(&self, store: &Store) {
         loop {
-            self.first_write.notified().await;
-            let mut last_write = Instant::now();
-            while last_write.elapsed() < POLL_TIME {
-                if self.has_written.swap(false, Ordering::Relaxed) {
-                    last_write = Instant::now();
-                }
-                let keyspace = store.routes().map().keyspace(KEYSPACE).map(|keyspace| keyspace.id);
-                let claimed = match keyspace {
-                    Some(keyspace) => {
-                        // The read waits for a slow shard, but the last claims must not stop commands for that long.
-                        let read = timeout(RENEWAL_INTERVAL.get(), Box::pin(self.read(store, keyspace))).await;
-                        read.ok().and_then(Result::ok).unwrap_or_default()
-                    }
-                    None => BTreeMap::new(),
-                };
-                let interval = if claimed.is_empty() { POLL_INTERVAL } else { BUSY_POLL_INTERVAL };
-                self.publish(claimed);
-                sleep(interval).await;
+            if !self.has_claims.load(Ordering::Relaxed) {
+                self.first_write.notified().await;
+                self.has_written.store(false, Ordering::Relaxed);
             }
-            self.publish(BTreeMap::new());
+            let claimed = match store.routes().map().keyspace(KEYSPACE).map(|keyspace| keyspace.id) {
+                Some(keyspace) => {
+                    // The read waits for a slow shard, but the last claims must not stop commands for that long.
+                    let read = timeout(RENEWAL_INTERVAL.get(), Box::pin(self.read(store, keyspace))).await;
+                    read.ok().and_then(Result::ok).unwrap_or_default()
+                }
+                None => BTreeMap::new(),
+            };
+            let interval = if claimed.is_empty() { POLL_INTERVAL } else { BUSY_POLL_INTERVAL };
+            self.has_claims.store(!claimed.is_empty(), Ordering::Relaxed);
+            self.claimed.send_replace(claimed);
+            sleep(interval).await;
         }
-    }
-
-    fn publish(&self, claimed: BTreeMap<u64, u64>) {
-        self.has_claims.store(!claimed.is_empty(), Ordering::Relaxed);
-        self.claimed.send_replace(claimed);
     }
 
     /// Returns the claims of other balancers in the first page of rows, which has those that are due first.
@@ -179,8 +167,9 @@ impl ClaimRow {
     async fn keep(self, written: oneshot::Sender<()>, mut ended: oneshot::Receiver<()>) -> Result<(), Failure> {
         let Self { store, key, value } = self;
         let options = || RequestOptions::within(RENEWAL_INTERVAL.get());
-        let keyspace =
-            store.ensure_hashed(KEYSPACE, 1, REPLICAS_DEFAULT, &RequestOptions::within(CREATION_TIMEOUT.get())).await?;
+        let keyspace = store
+            .ensure_hashed(KEYSPACE, 1, REPLICAS_DEFAULT, &RequestOptions::within(crate::COMMAND_TIMEOUT.get()))
+            .await?;
         let expiry = Expiry::After { ms: CLAIM_TTL.get().as_millis() as u64 };
         let put = [Op::PutUntil { key: key.clone(), value, condition: Check::Always, expiry }];
         let mut written = Some(written);
