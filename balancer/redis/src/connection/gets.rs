@@ -7,6 +7,7 @@ use crate::COMMAND_TIMEOUT;
 use crate::commands::command::{AfterGet, Command};
 use crate::resp::reply::{Reply, wrong_type};
 use crate::storage::encoding::CollectionType;
+use crate::storage::own_rows::OwnRows;
 use bytes::Bytes;
 use shkv_net::local::LocalRequest;
 use shkv_proto::access::Caller;
@@ -34,7 +35,19 @@ pub(super) struct Target {
 }
 
 /// Sends the requests of started `GET`s. `first` is the sequence number of the first one.
-pub(super) fn send(connection: &Arc<Connection>, routes: &Routes, target: &Target, mut first: u64, gets: &[Entry]) {
+pub(super) fn send(
+    connection: &Arc<Connection>,
+    routes: &Arc<Routes>,
+    target: &Target,
+    mut first: u64,
+    gets: &[Entry],
+) {
+    if let [only] = gets
+        && let Some(reply) = only.key_of_get().and_then(|key| read_at_hand(connection, routes, target, key))
+    {
+        connection.server.stats.count_lookups(&reply, 1);
+        return connection.complete_reads([(first, reply)]);
+    }
     let mut pipeline = Pipeline::default();
     for equal in gets.chunk_by(|a, b| a.key_of_get() == b.key_of_get()) {
         let (key, count) = (equal[0].key_of_get().expect("all entries are GETs").clone(), equal.len());
@@ -48,6 +61,16 @@ pub(super) fn send(connection: &Arc<Connection>, routes: &Routes, target: &Targe
         first += count as u64;
     }
     pipeline.take().for_each(|batch| batch.send(connection, routes));
+}
+
+/// Reads a row without a request. Several rows are read faster by one.
+fn read_at_hand(connection: &Connection, routes: &Arc<Routes>, target: &Target, key: &[u8]) -> Option<Reply> {
+    let store = &connection.server.store;
+    let mut own_rows = OwnRows::new(routes.clone(), target.keyspace);
+    own_rows.add_shard_of(key, store);
+    let read = own_rows.get(key, &target.caller)?;
+    store.balancer().count_gets(1);
+    Some(read.row.map_or(Reply::Null, |row| string_reply(row.value)))
 }
 
 /// A read of one row, for one or more adjacent commands.

@@ -18,7 +18,7 @@ use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-/// Buffer space that is reserved before each read, and the unit in which bytes are read ahead.
+/// Buffer space that is reserved for reads, and the unit in which bytes are read ahead.
 pub(super) const READ_BYTES: usize = 64 << 10;
 
 /// Returns the failure of the commands that have not started when a client can neither send more, nor reads.
@@ -87,7 +87,10 @@ impl Input {
             buffer.extend_from_slice(&chunk);
             return Ok(chunk.len());
         }
-        buffer.reserve(READ_BYTES);
+        // Commands in flight share the buffer, so it cannot be reclaimed, and each read would allocate another.
+        if !buffer.try_reclaim(READ_BYTES) && buffer.capacity() - buffer.len() < READ_BYTES / 2 {
+            buffer.reserve(READ_BYTES);
+        }
         let mut room = buffer.limit(bytes_max);
         if self.stage == Stage::Open {
             if let Some(read) = self.finish.run_until_cancelled(self.half.read_buf(&mut room)).await {
