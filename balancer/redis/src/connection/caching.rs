@@ -65,35 +65,24 @@ impl Connection {
         self.pending.lock().set_keys(number, keys);
     }
 
-    /// Sends replies until none is ready.
-    pub(super) async fn send_tracked_replies(self: Arc<Self>, tracker: Weak<Tracker>) {
+    /// Sends the replies that are ready, each between the invalidations that precede and follow it.
+    pub(super) async fn send_tracked_replies(&self, tracker: Weak<Tracker>) {
         let send = |due: Vec<(Arc<Route>, _)>| due.into_iter().for_each(|(route, message)| route.send(message));
-        loop {
-            let ready = self.pending.lock().take_ready_keys();
-            if let Some(tracker) = tracker.upgrade() {
-                tracker.catch_up().await;
-            }
-            // Invalidations may go to this connection, so they are sent without its lock.
-            for (number, keys) in ready {
-                let before = self.pending.lock().invalidations.before(&keys);
-                send(before);
-                let mut pending = self.pending.lock();
-                self.append(&mut pending, 1);
-                let after = pending.invalidations.after(&keys, number + 1);
-                drop(pending);
-                send(after);
-            }
-            self.outbox.write_now(&self.stream);
-            let mut pending = self.pending.lock();
-            pending.has_sender = pending.has_next();
-            self.notify_deferral(&pending);
-            if std::mem::take(&mut pending.has_waiter) {
-                self.completed.notify_one();
-            }
-            if !pending.has_sender {
-                return;
-            }
+        let ready = self.pending.lock().take_ready_keys();
+        if let Some(tracker) = tracker.upgrade() {
+            tracker.catch_up().await;
         }
+        // Invalidations may go to this connection, so they are sent without its lock.
+        for (number, keys) in ready {
+            let before = self.pending.lock().invalidations.before(&keys);
+            send(before);
+            let mut pending = self.pending.lock();
+            self.append(&mut pending, 1);
+            let after = pending.invalidations.after(&keys, number + 1);
+            drop(pending);
+            send(after);
+        }
+        self.step(|_| ());
     }
 }
 

@@ -6,10 +6,11 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for the start of commands")]
 
-use super::Connection;
 use super::input::{Input, pipeline_too_long};
+use super::pending::Pending;
 use super::pending::deferral::{Round, round_bytes};
 use super::submit::{Sender, Slot};
+use super::{Completion, Connection};
 use crate::executor::{Client, ReplySize, Request, stopping};
 use crate::resp::reply::Reply;
 use futures_util::FutureExt;
@@ -17,42 +18,30 @@ use futures_util::future::BoxFuture;
 use shkv_net::budget::Charge;
 use shkv_net::platform::net::PeerState;
 use shkv_net::response_budget;
-use shkv_net::task::boxed;
 use shkv_proto::message::Failure;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 
-/// The value of [`Connection::deferred_from`] while the executor defers nothing.
-pub(super) const NONE_DEFERRED: u64 = u64::MAX;
-
 impl Client for Connection {
-    fn accepts(self: Arc<Self>, number: u64, size: ReplySize) -> bool {
-        let mut pending = self.pending.lock();
-        if pending.repeatable(number).is_some()
-            || pending.take_reserved(number, size.bytes)
-            || self.has_room(&pending, size)
-        {
-            return true;
-        }
-        if !pending.waits_for_memory() {
-            self.process().tasks.spawn(boxed(self.clone().resume_deferred()));
-            self.completed.notify_one(); // the reader releases the admission of its next commands
-        }
-        pending.defer_from(number, size.bytes);
-        self.deferred_from.fetch_min(number, Ordering::AcqRel);
-        false
+    fn accepts(&self, number: u64, size: ReplySize) -> bool {
+        self.step(|pending| {
+            let is_accepted = pending.repeatable(number).is_some()
+                || pending.take_reserved(number, size.bytes)
+                || self.has_room(pending, size);
+            if !is_accepted {
+                pending.defer_from(number, size.bytes);
+            }
+            is_accepted
+        })
     }
 
     fn defers(&self, number: u64) -> bool {
-        number >= self.deferred_from.load(Ordering::Acquire)
+        self.pending.lock().recalls(number)
     }
 
     fn defer(&self, number: u64, request: Request) {
-        let mut pending = self.pending.lock();
-        pending.defer(number, Some(request));
-        self.notify_deferral(&pending);
+        self.step(|pending| pending.defer(number, Some(request)));
     }
 
     fn departure(&self) -> Option<BoxFuture<'_, bool>> {
@@ -69,42 +58,15 @@ impl Client for Connection {
 }
 
 impl Connection {
-    /// Resumes the deferred commands until all are answered.
-    pub(super) async fn resume_deferred(self: Arc<Self>) {
-        let mut memory = None;
-        while let Some(bytes) = self.next_round().await {
-            drop(memory.take());
-            match self.reserve_round(bytes).await {
-                Ok(charge) => {
-                    memory = Some(charge);
-                    self.resume(bytes);
-                }
-                Err(failure) => {
-                    let commands = self.pending.lock().give_up();
-                    for (number, request) in commands {
-                        match request {
-                            Some(request) => request.refuse(failure.clone()),
-                            None => self.complete(number, [Reply::from_failure(&failure)]),
-                        }
-                    }
-                }
+    /// Starts the next round of deferred commands, whose replies need `bytes`, or ends all of them.
+    pub(super) async fn resume_deferred(self: &Arc<Self>, bytes: usize) {
+        match self.reserve_round(bytes).await {
+            _ if self.is_reset() => self.step(Pending::mute),
+            Ok(memory) => self.resume(memory),
+            Err(failure) => {
+                let numbers = self.step(Pending::give_up).into_keys();
+                self.settle(numbers.map(|number| (number, Reply::from_failure(&failure))), Completion::Final, false);
             }
-        }
-        self.completed.notify_one();
-    }
-
-    /// Waits until nothing is in flight. Returns the expected bytes of the next round, or ends the deferral.
-    async fn next_round(&self) -> Option<usize> {
-        loop {
-            let changed = self.deferral_changed.notified();
-            if let Some(mut pending) = Some(self.pending.lock()).filter(|pending| pending.is_settled()) {
-                let bytes = pending.plan_round();
-                if bytes.is_none() {
-                    self.deferred_from.store(NONE_DEFERRED, Ordering::Release);
-                }
-                return bytes;
-            }
-            changed.await;
         }
     }
 
@@ -119,32 +81,27 @@ impl Connection {
             () = self.outbox.peer_progress().deadlocked() => return Err(pipeline_too_long()),
             () = self.outbox.drained_to(round_bytes() / 2) => {}
         }
-        self.check_client()?;
+        if self.is_reset() {
+            return Err(response_budget::exceeded());
+        }
         let began = Instant::now();
         let memory = self.process().stop.run_until_cancelled(self.server.large_replies.reserve(bytes)).await;
         self.process().flow_control.record_wait(began.elapsed());
-        self.check_client()?;
         memory.ok_or_else(stopping)?.ok_or_else(response_budget::exceeded)
     }
 
-    /// Fails if the connection was reset. Its waiting commands are then dropped, so no later one may start.
-    fn check_client(&self) -> Result<(), Failure> {
-        if self.outbox.is_closed() || self.peer_state() == PeerState::Reset {
-            self.pending.lock().is_muted = true;
-            return Err(response_budget::exceeded());
-        }
-        Ok(())
+    fn is_reset(&self) -> bool {
+        self.outbox.is_closed() || self.peer_state() == PeerState::Reset
     }
 
-    fn resume(self: &Arc<Self>, reserved_bytes: usize) {
+    fn resume(self: &Arc<Self>, memory: Charge) {
         // The writes have lost their places, so they must not run if their client has timed out. Only a reply shows
         // whether a client that has stopped sending still listens, and the first command is a read.
         let is_single = self.peer_state() != PeerState::Open;
-        let round = self.pending.lock().start_round(reserved_bytes, is_single);
+        let Some(round) = self.step(|pending| pending.start_round(memory, is_single)) else { return };
         let started = Instant::now();
         match round {
-            Round::Requests { requests, end } => {
-                self.deferred_from.store(end, Ordering::Release);
+            Round::Requests(requests) => {
                 self.server.executor.submit(requests.into_iter().map(|request| request.resumed(started)).collect());
             }
             Round::Reads(reads) => {
@@ -161,13 +118,7 @@ impl Connection {
     /// pipeline before it reads, so this reads ahead.
     pub(super) async fn reading_ahead<T>(&self, input: &mut Input, step: Pin<&mut impl Future<Output = T>>) -> T {
         let read_ahead = async {
-            loop {
-                let changed = self.deferral_changed.notified();
-                if self.pending.lock().waits_for_memory() {
-                    break;
-                }
-                changed.await;
-            }
+            self.wait_for(|pending| pending.waits_for_memory().then_some(()), false).await;
             Box::pin(input.fill(&self.server.read_ahead, &self.outbox)).await
         };
         tokio::select! { // cancel-safe: bytes that were read are in a chunk

@@ -14,15 +14,14 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for the start of commands")]
 
-use super::database_writes::DatabaseWrite;
 use super::pending::deferral::StartedReads;
 use super::pending::{Path, Pending};
 use super::route::Route;
 use super::segment::{Entry, PENDING_MAX, Segment};
-use super::server::Server;
 use super::submit::{Sender, Slot};
-use super::waiting_writes::WritePlace;
-use super::{Connection, closing, gets};
+use super::waiting_writes::{WritePlace, Writes};
+use super::{Connection, gets};
+use crate::commands::databases::DatabaseCommand;
 use crate::executor::{Request, key_id};
 use crate::resp::reply::Reply;
 use crate::storage::names::Resolved;
@@ -41,51 +40,17 @@ const BUSY_KEY_LANES: u64 = 16;
 /// The right of commands to start now.
 pub(super) struct Admitted {
     pub(super) permit: Permit,
-    /// Kept until the commands are in the executor's queues.
-    _place: Option<WritePlace>,
-    /// Must be kept until the command has ended.
-    pub(super) database_write: Option<DatabaseWrite>,
-}
-
-/// What commands change.
-#[derive(Clone, Copy)]
-pub(super) enum Writes<'a> {
-    Nothing,
-    /// Keys of this database. The function returns their ids.
-    Keys(usize, &'a (dyn Fn() -> Vec<u64> + Sync)),
-    /// All keys of this database, or of all databases.
-    Flush(Option<usize>),
-    /// Keys of two databases.
-    TwoDatabases,
+    /// Must be kept until the commands are in the executor's queues, or have ended.
+    pub(super) place: Option<WritePlace>,
 }
 
 /// What commands need before they can start.
 pub(super) struct Needs<'a> {
     pub(super) lane: Lane,
     pub(super) cost: u64,
-    pub(super) writes: Writes<'a>,
+    pub(super) writes: Option<Writes<'a>>,
     /// Returns whether they can overtake none of their connection's pending commands.
     pub(super) may_follow: &'a (dyn Fn(&Pending) -> bool + Sync),
-}
-
-impl Needs<'_> {
-    fn is_write(&self) -> bool {
-        !matches!(self.writes, Writes::Nothing)
-    }
-
-    fn written_keys(&self) -> Vec<u64> {
-        if let Writes::Keys(_, keys) = self.writes { keys() } else { Vec::new() }
-    }
-
-    /// Returns the database whose [abandoned writes](super::database_writes) must end first; `Some(None)` for all.
-    fn follows_writes_of(&self) -> Option<Option<usize>> {
-        match self.writes {
-            // The order of flushes does not matter, and a client's retries would each wait for a minute.
-            Writes::Nothing | Writes::Flush(_) => None,
-            Writes::Keys(database, _) => Some(Some(database)),
-            Writes::TwoDatabases => Some(None),
-        }
-    }
 }
 
 impl Connection {
@@ -94,34 +59,14 @@ impl Connection {
     /// # Errors
     /// The connection must start nothing more.
     pub(super) async fn admit(&self, needs: Needs<'_>) -> io::Result<Result<Admitted, Reply>> {
-        let Server { database_writes, waiting_writes, .. } = &*self.server;
         loop {
-            let enter = |database| database_writes.enter(self.id, self.stream.clone(), database);
-            let database_write = match needs.writes {
-                Writes::Nothing | Writes::Keys(..) => None,
-                Writes::Flush(database) => Some(enter(database)),
-                Writes::TwoDatabases => Some(enter(None)),
-            };
-            let is_first_write = || {
-                !waiting_writes.has_any(|| needs.written_keys())
-                    && needs.follows_writes_of().is_none_or(|it| !database_writes.has_abandoned(self.id, it))
-                    && self.peer_state() == PeerState::Open
-            };
-            let is_next = (!needs.is_write() || is_first_write()) && self.may_follow(&needs);
+            let is_first = |writes| self.server.waiting_writes.may_skip(writes) && self.peer_state() == PeerState::Open;
+            let is_next = needs.writes.is_none_or(is_first) && self.may_follow(&needs);
             if is_next && let Some(permit) = self.process().flow_control.try_admit(needs.lane, needs.cost) {
-                return Ok(Ok(Admitted { permit, _place: None, database_write }));
+                return Ok(Ok(Admitted { permit, place: None }));
             }
-            if self.pending.lock().is_muted {
-                return Err(io::ErrorKind::ConnectionReset.into());
-            }
-            // Deferred reads wait for the client, so the commands behind them hold nothing that others need.
-            if self.pending.lock().waits_for_memory() {
-                drop(database_write);
-                let repeated =
-                    self.close.halt.run_until_cancelled(self.wait_until(|pending| !pending.waits_for_memory()));
-                Box::pin(repeated).await.ok_or_else(closing::halted)?;
-            } else if let Some(admitted) = Box::pin(self.pause(self.wait_for_admission(&needs))).await?? {
-                return Ok(admitted.map(|admitted| Admitted { database_write, ..admitted }));
+            if let Some(admitted) = Box::pin(self.pause(self.wait_for_admission(&needs))).await?? {
+                return Ok(admitted);
             }
         }
     }
@@ -129,15 +74,20 @@ impl Connection {
     /// Returns whether commands may follow the pending ones.
     fn may_follow(&self, needs: &Needs<'_>) -> bool {
         let pending = self.pending.lock();
-        !pending.waits_for_memory() && !pending.is_muted && (needs.may_follow)(&pending)
+        pending.is_open() && (needs.may_follow)(&pending)
     }
 
     /// Returns `None` if earlier reads were deferred during the wait.
     async fn wait_for_admission(&self, needs: &Needs<'_>) -> io::Result<Option<Result<Admitted, Reply>>> {
+        // Deferred commands wait for the client, so the commands behind them hold nothing that others need.
+        self.wait_until(|pending| !pending.waits_for_memory()).await;
         let flow_control = &self.process().flow_control;
-        let own_pieces = self.pending.lock().permits_in(needs.lane) + 1;
+        let own_pieces = match &*self.pending.lock() {
+            pending if pending.is_muted() => return Err(io::ErrorKind::ConnectionReset.into()),
+            pending => pending.permits_in(needs.lane) + 1,
+        };
         let enter_lane = || flow_control.admit(needs.lane, needs.cost);
-        let (mut place, admission) = self.server.waiting_writes.enter(needs.written_keys(), enter_lane);
+        let (mut place, admission) = self.server.waiting_writes.enter(needs.writes, enter_lane);
         // A long pipeline fills its lane also at an idle member.
         let waits_for_others =
             matches!(admission, Admission::Queued(_)) && flow_control.pieces_in(needs.lane) > own_pieces;
@@ -149,19 +99,19 @@ impl Connection {
         drop(queued);
         // A client that sends and exits also resets its connection, so a usual wait drops nothing.
         let was_held_up = waits_for_others && flow_control.is_late(queued_at.elapsed());
-        place.reached().await;
-        if let Some(database) = needs.follows_writes_of() {
-            self.server.database_writes.wait_for_abandoned(self.id, database).await;
+        // The order of flushes does not matter, and a client's retries would each wait for a minute.
+        if !matches!(needs.writes, Some(Writes::Databases(_, DatabaseCommand::Flush { .. }))) {
+            place.reached().await;
         }
         self.wait_until(|pending| pending.waits_for_memory() || (needs.may_follow)(pending)).await;
         if !self.may_follow(needs) {
             return Ok(None);
         }
         let is_abandoned = was_held_up && self.peer_state() == PeerState::Reset;
-        if is_abandoned || (needs.is_write() && self.has_departed().await) {
+        if is_abandoned || (needs.writes.is_some() && self.has_departed().await) {
             return Err(io::ErrorKind::ConnectionReset.into());
         }
-        Ok(Some(Ok(Admitted { permit, _place: Some(place), database_write: None })))
+        Ok(Some(Ok(Admitted { permit, place: Some(place) })))
     }
 }
 
@@ -184,7 +134,7 @@ impl Segment {
 
         let (earlier_lane, reply_bytes) = {
             let mut pending = connection.pending.lock();
-            (pending.lane(), std::mem::take(&mut pending.recent_reply_bytes))
+            (pending.lane(), pending.take_recent_reply_bytes())
         };
         let (class, cost) = self.work(reply_bytes);
         let size = earlier_lane.map_or(WorkSize::of(class, cost), |_| WorkSize::Continued);
@@ -193,7 +143,7 @@ impl Segment {
         let needs = Needs {
             lane: Lane { resource: self.resource(connection, class, earlier_lane), class, size },
             cost,
-            writes: if writes { Writes::Keys(self.database, &written_keys) } else { Writes::Nothing },
+            writes: writes.then_some(Writes::Keys(self.database, &written_keys)),
             may_follow: &|pending| {
                 self.fits_behind(pending.len())
                     && (pending.allows(Path::Queued) || (!writes && pending.allows(Path::Read)))
@@ -241,7 +191,7 @@ impl Segment {
         let resolved = Resolved::cached(&server.store, self.database);
         let whole = Resource::Keyspace(resolved.as_ref().and_then(|resolved| resolved.keyspace));
         let resource_of = |key: &[u8]| {
-            let is_busy = |id: &u64| server.executor.is_contended(*id) || server.waiting_writes.has_any(|| [*id]);
+            let is_busy = |id: &u64| server.executor.is_contended(*id) || server.waiting_writes.has(*id);
             let busy = (class != WorkClass::Read).then(|| key_id(self.database, key)).filter(is_busy);
             let shard = || resolved.as_ref().and_then(|it| it.routes.shard_of(it.keyspace?, key));
             match busy {
@@ -297,15 +247,10 @@ impl Segment {
         }
     }
 
-    /// Like [`Segment::answer`], for commands that have no place among the replies yet.
+    /// Answers all commands without executing any. Those whose reply is not known get `otherwise`.
     async fn answer_in_order(&mut self, connection: &Arc<Connection>, otherwise: &Reply) {
         connection.wait_until(|pending| pending.len() < PENDING_MAX && !pending.waits_for_memory()).await;
         let first = connection.pending.lock().begin(self.calls.drain(..), None, self.protocol, Instant::now());
-        self.answer(connection, first, otherwise);
-    }
-
-    /// Answers all commands without executing any. Those whose reply is not known get `otherwise`.
-    fn answer(&mut self, connection: &Arc<Connection>, first: u64, otherwise: &Reply) {
         let reply_to = |entry| if let Entry::Reply(reply) = entry { reply } else { otherwise.clone() };
         connection.complete(first, self.entries.drain(..).map(reply_to));
     }

@@ -4,8 +4,8 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock: bounds the wait for memory")]
 
 use super::Connection;
-use super::pending::Pending;
 use super::pending::deferral::{StartedReads, round_bytes};
+use super::pending::{Answer, Pending};
 use crate::COMMAND_TIME_MAX;
 use crate::executor::ReplySize;
 use crate::resp::reply::Reply;
@@ -63,20 +63,6 @@ impl LargeReplies {
     }
 }
 
-/// The outcome of a started command.
-pub(super) enum Completion {
-    /// A reply that no error may replace. A client would repeat a write that gets one.
-    Final(Reply),
-    /// The reply of a command without an effect.
-    Read(Reply),
-}
-
-enum ReplyDecision {
-    Send(Reply),
-    /// Repeat the read, and expect this many bytes.
-    Defer(usize),
-}
-
 /// Returns a reply that cannot wait, or an error if it exceeds the memory limits for replies.
 pub(super) fn within_budget(pending: &Pending, reply: Reply) -> Reply {
     let bytes = reply.bytes();
@@ -85,40 +71,24 @@ pub(super) fn within_budget(pending: &Pending, reply: Reply) -> Reply {
 }
 
 impl Connection {
-    /// Returns the reply to send for a command, or defers it.
+    /// Returns whether the reply of a command without an effect is sent, or must be read again.
     #[inline]
-    pub(super) fn reply_or_defer(&self, pending: &mut Pending, number: u64, completion: Completion) -> Option<Reply> {
-        let decision = match completion {
-            Completion::Read(reply) => self.check_read(pending, number, reply),
-            Completion::Final(reply) => ReplyDecision::Send(reply),
-        };
-        let bytes = match decision {
-            ReplyDecision::Send(reply) if !pending.follows_deferred(number) => return Some(reply),
-            ReplyDecision::Send(reply) => reply.bytes(),
-            ReplyDecision::Defer(bytes) => bytes,
-        };
-        pending.defer_from(number, bytes);
-        pending.defer(number, None);
-        None
-    }
-
-    #[inline]
-    fn check_read(&self, pending: &mut Pending, number: u64, reply: Reply) -> ReplyDecision {
+    pub(super) fn check_read(&self, pending: &mut Pending, number: u64, reply: Reply) -> Answer {
         if reply.is_unavailable() && self.was_behind_large_replies(pending, number) {
-            return ReplyDecision::Defer(round_bytes());
+            return Answer::NoMemory(round_bytes());
         }
         let bytes = reply.bytes();
         // Other reads have been accepted before their commit, or have passed `within_budget`.
         let is_accepted = pending.repeatable(number).is_none();
         let is_reserved = is_accepted || pending.take_reserved(number, bytes);
         if bytes <= TAIL_COPY_BYTES_MAX {
-            return ReplyDecision::Send(reply); // the number of pending commands is bounded, and so is the sum of small replies
+            return Answer::Reply(reply); // the number of pending commands is bounded, and so is the sum of small replies
         }
         self.server.large_replies.total_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         if is_reserved || self.has_room(pending, ReplySize { bytes, earlier_bytes: 0 }) {
-            ReplyDecision::Send(reply)
+            Answer::Reply(reply)
         } else {
-            ReplyDecision::Defer(bytes)
+            Answer::NoMemory(bytes)
         }
     }
 

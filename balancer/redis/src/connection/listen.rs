@@ -206,7 +206,7 @@ async fn serve_connection(
     let ended = tokio::select! { // commands that the reader has started still run to completion; only their replies are dropped
         biased;
         Some(never) = OptionFuture::from(following) => match never {},
-        ended = connection.read(&mut input, login) => ended,
+        ended = connection.run(&mut input, login) => ended,
         Some(()) = OptionFuture::from(dismissed.as_ref().map(CancellationToken::cancelled)) => {
             server.clients.disconnect(id);
             return Ok(());

@@ -4,7 +4,6 @@
 mod caching;
 pub(crate) mod clients;
 mod closing;
-mod database_writes;
 mod deferring;
 mod departed;
 mod dispatch;
@@ -33,30 +32,28 @@ use super::channels::Output;
 use crate::cluster::ClusterClient;
 use crate::connection::closing::CloseSignals;
 use crate::connection::input::Input;
-use crate::connection::large_replies::Completion;
 use crate::connection::login::Login;
-use crate::connection::pending::{Path, Pending};
+use crate::connection::pending::{Actions, Answer, Flush, Path, Pending, Task};
 use crate::connection::reader::Reader;
 use crate::connection::server::Server;
 use crate::resp::reply::{Reply, bulk_header};
 use bytes::{BufMut, Bytes};
 use futures_util::FutureExt;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use shkv_client::connection::RequestOptions;
 use shkv_net::local::Process;
 use shkv_net::outbox::{Outbox, SharedStream, TAIL_COPY_BYTES_MAX};
 use shkv_net::platform::net::PeerState;
-use shkv_net::task::boxed;
 use shkv_net::tls::WriteHalf;
 use shkv_proto::access::Caller;
 use shkv_proto::message::ListenerKind;
+use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::task::Poll;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
-use tokio::sync::Notify;
 
 /// A client connection, shared by its reader and the tasks that complete its commands.
 #[derive(Debug)]
@@ -68,12 +65,6 @@ pub(super) struct Connection {
     stream: SharedStream<WriteHalf>,
     /// Lock order: `pending` before the lock inside `outbox`.
     pending: Mutex<Pending>,
-    /// Notified when a command completes while the reader waits for it.
-    completed: Notify,
-    /// Notified when a command completes while others are deferred.
-    deferral_changed: Notify,
-    /// Number of the first command that the executor must [defer](deferring).
-    deferred_from: AtomicU64,
     /// Id of the connection. It also selects which of the links to a node carries the connection's requests.
     pub(super) id: u64,
     /// Address of the client.
@@ -83,6 +74,26 @@ pub(super) struct Connection {
     /// Whether Sentinel named this member when the client connected to the port that Sentinel names.
     was_primary: bool,
     close: CloseSignals,
+}
+
+/// What may happen to a reply.
+#[derive(Clone, Copy)]
+enum Completion {
+    /// It is sent. A client would repeat a write whose reply an error has replaced.
+    Final,
+    /// Its command has no effect, and is repeated if there is no [memory](large_replies) for it.
+    Read,
+}
+
+/// Mutes a connection whose task is cancelled while it has commands, because nothing would resume them.
+struct MuteOnDrop<'a>(&'a Connection);
+
+impl Drop for MuteOnDrop<'_> {
+    fn drop(&mut self) {
+        if !self.0.pending.lock().is_empty() {
+            self.0.step(Pending::mute);
+        }
+    }
 }
 
 impl Connection {
@@ -101,9 +112,6 @@ impl Connection {
             outbox: Outbox::for_responses(),
             stream: SharedStream::new(half),
             pending: Mutex::default(),
-            completed: Notify::new(),
-            deferral_changed: Notify::new(),
-            deferred_from: AtomicU64::new(deferring::NONE_DEFERRED),
             id,
             peer_addr,
             cluster,
@@ -135,33 +143,65 @@ impl Connection {
         let _ = self.stream.clone().shutdown().now_or_never(); // if the client does not read, the socket is closed later
     }
 
-    /// Reads and starts commands until the client disconnects or violates the protocol, or the connection is closed. Then waits for the replies.
-    async fn read(self: &Arc<Self>, input: &mut Input, login: Login) -> io::Result<()> {
-        let ended = Box::pin(Reader::new(self.clone(), login).read(input)).await;
-        self.end_reading();
-        self.wait_until_answered().await;
-        self.outbox.close();
-        ended
-    }
-
-    /// Marks that the reader is starting the commands of a read. Replies that complete before [`end_reading`](Self::end_reading) are
-    /// buffered and sent in one write.
-    pub(super) fn begin_reading(&self) {
-        self.pending.lock().is_reading = true;
-    }
-
-    /// Marks that all commands of a read are started, and writes the buffered replies.
-    pub(super) fn end_reading(&self) {
-        let all_answered = {
-            let mut pending = self.pending.lock();
-            pending.is_reading = false;
-            pending.unanswered() == 0
+    /// Runs the connection's task. It reads and starts commands until the client disconnects or violates the protocol,
+    /// or the connection is closed. Then it waits for the replies.
+    async fn run(self: &Arc<Self>, input: &mut Input, login: Login) -> io::Result<()> {
+        let _guard = MuteOnDrop(self);
+        let tasks = async {
+            loop {
+                match self.wait_for(Pending::task, false).await {
+                    Task::SendTracked(tracker) => Box::pin(self.send_tracked_replies(tracker)).await,
+                    Task::Resume(bytes) => Box::pin(self.resume_deferred(bytes)).await,
+                }
+            }
         };
-        match self.outbox.bytes() {
-            0 => {}
-            _ if all_answered => self.outbox.write_now(&self.stream),
-            _ => self.outbox.wake(),
+        let reading = async {
+            let ended = Box::pin(Reader::new(self.clone(), login).read(input)).await;
+            self.set_reading(false);
+            self.wait_until_answered().await;
+            self.outbox.close();
+            ended
+        };
+        tokio::select! { // the first arm never ends, and has no work when all commands are answered
+            biased;
+            never = tasks => never,
+            ended = reading => ended,
         }
+    }
+
+    /// Applies an event to the pending commands, and does what follows from it.
+    ///
+    /// The caller's thread does that, instead of a message to the connection's task: the executor needs an answer
+    /// before its commit, and the hop would cost each reply a wake-up.
+    fn step<T>(&self, event: impl FnOnce(&mut Pending) -> T) -> T {
+        let mut pending = self.pending.lock();
+        let result = event(&mut pending);
+        if pending.has_due() {
+            self.append(&mut pending, usize::MAX);
+        }
+        let actions = pending.actions();
+        drop(pending);
+        self.perform(actions);
+        result
+    }
+
+    fn perform(&self, Actions { flush, wake, disconnect, abandoned }: Actions) {
+        drop(abandoned);
+        if disconnect {
+            self.disconnect();
+        }
+        match flush {
+            Some(Flush::Now) => self.outbox.write_now(&self.stream),
+            Some(Flush::Later) => self.outbox.wake(),
+            None => {}
+        }
+        wake.into_iter().for_each(std::task::Waker::wake);
+    }
+
+    /// Sets whether the reader is starting the commands of a read, whose replies are then sent in one write. Returns
+    /// whether it was.
+    fn set_reading(&self, is_reading: bool) -> bool {
+        self.step(|pending| pending.set_reading(is_reading))
     }
 
     /// Returns the bytes in the outbox besides messages. Those must not delay the client's next subscriptions.
@@ -182,12 +222,11 @@ impl Connection {
     /// # Errors
     /// The connection must start nothing more.
     async fn pause<T>(&self, wait: impl Future<Output = T>) -> io::Result<T> {
-        let was_reading = self.pending.lock().is_reading;
-        self.end_reading();
+        let was_reading = self.set_reading(false);
         self.outbox.peer_progress().set_held_up(true);
         let waited = self.close.halt.run_until_cancelled(wait).await;
         self.outbox.peer_progress().set_held_up(false);
-        self.pending.lock().is_reading = was_reading;
+        self.set_reading(was_reading);
         waited.ok_or_else(closing::halted)
     }
 
@@ -203,94 +242,62 @@ impl Connection {
 
     /// Waits until all commands are answered. Only the reader may call this.
     pub(super) async fn wait_until_answered(&self) {
-        self.wait_until(|pending| pending.unanswered() == 0 && !pending.has_sender).await;
+        self.wait_until(Pending::is_empty).await;
     }
 
     /// Waits until the pending commands satisfy `condition`. Only the reader may call this.
     async fn wait_until(&self, condition: impl Fn(&Pending) -> bool) {
-        loop {
-            let was_reading = {
-                let mut pending = self.pending.lock();
-                if condition(&pending) {
-                    return;
-                }
-                pending.has_waiter = true;
-                std::mem::take(&mut pending.is_reading)
-            };
-            if self.outbox.bytes() > 0 {
-                self.outbox.write_now(&self.stream);
-            }
-            self.completed.notified().await;
-            self.pending.lock().is_reading = was_reading;
+        if !condition(&self.pending.lock()) {
+            let was_reading = self.set_reading(false);
+            self.wait_for(|pending| condition(pending).then_some(()), true).await;
+            self.set_reading(was_reading);
         }
+    }
+
+    /// Waits until `find` returns a value; see [`Pending::sleep`]. Only the connection's task may call this. Cancel-safe.
+    fn wait_for<T>(&self, find: impl Fn(&mut Pending) -> Option<T>, is_awaited: bool) -> impl Future<Output = T> {
+        poll_fn(move |context| {
+            let mut pending = self.pending.lock();
+            find(&mut pending).map(Poll::Ready).unwrap_or_else(|| {
+                pending.sleep(context.waker(), is_awaited);
+                Poll::Pending
+            })
+        })
     }
 
     /// Completes consecutive commands. `first` is the sequence number of the first one.
-    pub(super) fn complete(self: &Arc<Self>, first: u64, replies: impl IntoIterator<Item = Reply>) {
-        self.complete_all((first..).zip(replies));
+    pub(super) fn complete(&self, first: u64, replies: impl IntoIterator<Item = Reply>) {
+        self.settle((first..).zip(replies), Completion::Final, false);
     }
 
-    /// Completes commands, each identified by its sequence number.
-    pub(super) fn complete_all(self: &Arc<Self>, replies: impl IntoIterator<Item = (u64, Reply)>) {
-        self.settle(replies.into_iter().map(|(number, reply)| (number, Completion::Final(reply))), false);
+    /// Completes commands without an effect, each identified by its sequence number.
+    fn complete_reads(&self, replies: impl IntoIterator<Item = (u64, Reply)>) {
+        self.settle(replies, Completion::Read, false);
     }
 
-    /// Completes commands without an effect, as far as there is [memory](large_replies) for their replies.
-    fn complete_reads(self: &Arc<Self>, replies: impl IntoIterator<Item = (u64, Reply)>) {
-        self.settle(replies.into_iter().map(|(number, reply)| (number, Completion::Read(reply))), false);
-    }
-
-    /// Answers or defers commands. Writes the replies that no longer wait for an earlier reply, unless another call
-    /// follows at once.
-    fn settle(self: &Arc<Self>, completions: impl Iterator<Item = (u64, Completion)>, is_followed: bool) {
-        let mut pending = self.pending.lock();
-        let was_deferring = pending.waits_for_memory();
-        let mut recorder = self.server.recorder();
-        let mut is_unavailable = false;
-        for (number, completion) in completions {
-            let Some(reply) = self.reply_or_defer(&mut pending, number, completion) else { continue };
-            is_unavailable |= reply.is_unavailable();
-            pending.record(number, &reply, &mut recorder);
-            pending.answer(number, reply);
-        }
-        drop(recorder); // a client that has its reply finds the command in INFO
-        let starts_deferral = !was_deferring && pending.waits_for_memory();
-        let dismiss = || self.should_look_elsewhere().then(|| self.disconnect()).is_some();
-        if is_unavailable && MutexGuard::unlocked(&mut pending, dismiss) {
-            pending.is_muted = true;
-        }
-        if pending.has_next() && pending.tracker.is_none() {
-            self.append(&mut pending, usize::MAX);
-            pending.has_unwritten = true;
-        }
-        let has_next = !is_followed && std::mem::take(&mut pending.has_unwritten);
-        let to_send = pending.tracker.clone().filter(|_| pending.has_next() && !pending.has_sender);
-        pending.has_sender |= to_send.is_some();
-        let (all_answered, is_reading) = (pending.unanswered() == 0, pending.is_reading);
-        let has_waiter = std::mem::take(&mut pending.has_waiter);
-        self.notify_deferral(&pending);
-        drop(pending);
-        if starts_deferral {
-            self.process().tasks.spawn(boxed(self.clone().resume_deferred()));
-        }
-        if let Some(tracker) = to_send {
-            self.process().tasks.spawn(boxed(self.clone().send_tracked_replies(tracker)));
-        }
-        match (has_next, is_reading) {
-            (false, _) => {}
-            (true, true) => {} // `end_reading` writes the replies together with later ones
-            (true, false) if all_answered => self.outbox.write_now(&self.stream),
-            (true, false) => self.outbox.wake(),
-        }
-        if has_waiter {
-            self.completed.notify_one();
-        }
-    }
-
-    fn notify_deferral(&self, pending: &Pending) {
-        if pending.waits_for_memory() {
-            self.deferral_changed.notify_waiters();
-        }
+    /// Answers or defers commands. `is_followed` is whether another reply follows without waiting for the client.
+    fn settle(&self, replies: impl IntoIterator<Item = (u64, Reply)>, completion: Completion, is_followed: bool) {
+        self.step(|pending| {
+            // It is dropped before the flush, so a client that has its reply finds the command in INFO.
+            let mut recorder = self.server.recorder();
+            let mut is_unavailable = false;
+            for (number, reply) in replies {
+                let answer = match completion {
+                    Completion::Final => Answer::Reply(reply),
+                    Completion::Read => self.check_read(pending, number, reply),
+                };
+                pending.complete(number, answer, |call, reply, origin| {
+                    is_unavailable |= reply.is_unavailable();
+                    recorder.record(call, reply, origin);
+                });
+            }
+            if is_unavailable && self.should_look_elsewhere() {
+                pending.mute();
+            }
+            if is_followed {
+                pending.expect_reply();
+            }
+        });
     }
 
     /// Returns whether this member is cut off, and the client can find another. Clients of Sentinel recover from a lost

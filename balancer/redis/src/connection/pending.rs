@@ -1,8 +1,12 @@
-//! The pending commands of one connection. Replies are sent in the order of the commands, and commands take effect in that order. Pure.
+//! The started commands of one connection, as a state machine. Pure: it has no lock, socket or clock.
+//!
+//! Its methods are the events. After each, [`Pending::next`] returns the replies that are due, and [`Pending::actions`]
+//! what else the connection must do.
 
 pub(super) mod deferral;
 
-use crate::monitoring::{Call, Origin, Recorder};
+use crate::executor::Request;
+use crate::monitoring::{Call, Origin};
 use crate::resp::reply::{Protocol, Reply};
 use crate::tracking::{HeldInvalidations, Invalidation, ReplyKeys, Route, Tracker};
 use deferral::{Deferral, StartedReads};
@@ -10,6 +14,7 @@ use shkv_net::flow_control::{Lane, Permit};
 use shkv_net::response_budget::Share;
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
+use std::task::Waker;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -23,6 +28,43 @@ pub(crate) enum Path {
     Queued,
     /// Nothing else orders it, so it is the only pending command.
     Alone,
+}
+
+/// The result of a started command.
+pub(super) enum Answer {
+    Reply(Reply),
+    /// It is a repeatable read, and its reply of this size has found no memory.
+    NoMemory(usize),
+}
+
+/// Who writes the outbox to the socket.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Flush {
+    /// The caller, because no further reply is about to follow.
+    Now,
+    /// The writer's task, which may find further replies by then.
+    Later,
+}
+
+/// What the connection must do after an event.
+#[derive(Debug)]
+pub(super) struct Actions {
+    pub(super) flush: Option<Flush>,
+    /// Set if the connection's task can continue.
+    pub(super) wake: Option<Waker>,
+    /// Whether the connection must be closed at once.
+    pub(super) disconnect: bool,
+    /// Requests that will never run. They refer to the connection, so they are dropped without its lock.
+    pub(super) abandoned: Vec<Request>,
+}
+
+/// Work for the connection's task.
+#[derive(Debug)]
+pub(super) enum Task {
+    /// Sends the replies that are ready, after the invalidations of earlier writes.
+    SendTracked(Weak<Tracker>),
+    /// Finds memory for this many bytes of replies, and resumes deferred commands.
+    Resume(usize),
 }
 
 /// A pending command, or its reply while earlier commands are pending.
@@ -40,7 +82,10 @@ struct ReplySlot {
 
 /// Pending commands, and replies that are held until all earlier commands are answered.
 ///
-/// Invariant: the first slot has no reply, except while the caller or the sender drains replies by [`Pending::next`].
+/// # Invariants
+/// * Each command gets one reply, and replies leave in the order of the commands.
+/// * The unanswered commands are on one path, and none starts while an earlier one is deferred.
+/// * A segment has its room until its last command is answered or deferred.
 #[derive(Debug, Default)]
 pub(crate) struct Pending {
     /// Sequence number of the command in the first slot.
@@ -58,25 +103,26 @@ pub(crate) struct Pending {
     deferral: Option<Box<Deferral>>,
     /// Bytes of the replies in `slots`.
     bytes: usize,
-    /// Bytes of the replies since the last admission. The next replies are probably as large.
-    pub(crate) recent_reply_bytes: usize,
+    /// Bytes of the replies since the last admission.
+    recent_reply_bytes: usize,
     /// Counts `bytes` towards the unread responses of the process.
     share: Share,
     /// Upper bound on the bytes of messages in the outbox. Replies have their own limits.
     pub(crate) pushed_bytes: usize,
     pub(crate) invalidations: HeldInvalidations,
-    /// Set while tracking is on. A task then sends the replies, because they wait for invalidations.
+    /// Set while tracking is on. Replies then wait for [`Task::SendTracked`].
     pub(crate) tracker: Option<Weak<Tracker>>,
-    /// Whether that task runs.
-    pub(crate) has_sender: bool,
-    /// Whether the reader is still starting commands. Until it has finished, replies are buffered, so that they are sent in one write.
-    pub(crate) is_reading: bool,
-    /// Whether the outbox has replies whose writer was not woken yet.
-    pub(super) has_unwritten: bool,
-    /// Whether the reader waits for a command to complete.
-    pub(crate) has_waiter: bool,
-    /// Whether no further reply is sent, and no further command starts, because the connection is being closed.
-    pub(crate) is_muted: bool,
+    /// Whether the reader is starting commands. Their replies are buffered until it has finished.
+    is_reading: bool,
+    /// Whether the current event is followed by another reply, with which the outbox is flushed.
+    is_followed: bool,
+    /// Whether replies wait for a flush.
+    has_unwritten: bool,
+    /// Wakes the connection's task, unless it was woken.
+    waker: Option<Waker>,
+    /// Whether that task waits for any event, and not only for a [`Task`].
+    is_awaited: bool,
+    is_muted: bool,
     /// The connection, for the slow log.
     pub(crate) origin: Origin,
 }
@@ -121,25 +167,30 @@ impl Pending {
 
     /// Sets [`Call::work`] of a command that is about to be answered.
     pub(crate) fn set_work(&mut self, number: u64, work: Option<Duration>) {
-        if let Some(slot) = self.slots.get_mut((number - self.first) as usize) {
-            slot.call.work = work;
-        }
+        self.slots[(number - self.first) as usize].call.work = work;
     }
 
-    /// Records a command that is about to be answered. Does nothing if it was recorded before.
-    pub(crate) fn record(&mut self, number: u64, reply: &Reply, recorder: &mut Recorder<'_>) {
-        if let Some(slot) = self.slots.get_mut((number - self.first) as usize).filter(|slot| !slot.is_recorded) {
-            slot.is_recorded = true;
-            recorder.record(&slot.call, reply, &self.origin);
-            slot.call.forget_words();
-        }
-    }
-
-    /// Sets the reply of a command. Does nothing if it already has one.
-    pub(crate) fn answer(&mut self, number: u64, reply: Reply) {
-        let Some(slot) = self.slots.get_mut((number - self.first) as usize).filter(|slot| slot.reply.is_none()) else {
-            return;
+    /// Answers a command, or defers it with the reads behind it. Calls `record` with the first reply of each command.
+    pub(super) fn complete(&mut self, number: u64, answer: Answer, record: impl FnOnce(&Call, &Reply, &Origin)) {
+        let bytes = match answer {
+            Answer::Reply(reply) if !self.follows_deferred(number) => {
+                let slot = &mut self.slots[(number - self.first) as usize];
+                if !std::mem::replace(&mut slot.is_recorded, true) {
+                    record(&slot.call, &reply, &self.origin);
+                    slot.call.forget_words();
+                }
+                return self.answer(number, reply);
+            }
+            Answer::Reply(reply) => reply.bytes(),
+            Answer::NoMemory(bytes) => bytes,
         };
+        self.defer_from(number, bytes);
+        self.defer(number, None);
+    }
+
+    fn answer(&mut self, number: u64, reply: Reply) {
+        let slot = &mut self.slots[(number - self.first) as usize];
+        debug_assert!(slot.reply.is_none(), "command {number} is answered twice");
         let bytes = reply.bytes();
         self.bytes += bytes;
         self.recent_reply_bytes += bytes;
@@ -164,8 +215,58 @@ impl Pending {
         }
     }
 
+    /// Sets whether the reader is starting commands, and returns whether it was.
+    pub(super) fn set_reading(&mut self, is_reading: bool) -> bool {
+        std::mem::replace(&mut self.is_reading, is_reading)
+    }
+
+    /// Records that another command is answered without waiting for the client, so that this event needs no flush.
+    pub(super) fn expect_reply(&mut self) {
+        self.is_followed = true;
+    }
+
+    /// Ends the connection: no further reply is sent, and no further command starts or resumes.
+    pub(super) fn mute(&mut self) {
+        self.is_muted = true;
+    }
+
+    /// Lets the connection's task sleep until there is a [`Task`], or with `is_awaited` until the next event.
+    pub(super) fn sleep(&mut self, waker: &Waker, is_awaited: bool) {
+        self.waker.get_or_insert_with(|| waker.clone());
+        self.is_awaited |= is_awaited;
+    }
+
+    /// Returns the next work for the connection's task.
+    pub(super) fn task(&mut self) -> Option<Task> {
+        match &self.tracker {
+            Some(tracker) if self.has_next() => Some(Task::SendTracked(tracker.clone())),
+            _ => self.plan_round().map(Task::Resume),
+        }
+    }
+
+    /// Returns what must be done after an event, when the replies that are due are in the outbox.
+    pub(super) fn actions(&mut self) -> Actions {
+        let was_deferring = self.waits_for_memory();
+        let abandoned = if was_deferring { self.update_deferral() } else { Vec::new() };
+        self.is_followed = false;
+        // Deferred commands wait until the client has read all earlier replies.
+        let must_flush = !self.is_reading && (std::mem::take(&mut self.has_unwritten) || was_deferring);
+        let must_wake = std::mem::take(&mut self.is_awaited) || was_deferring || self.has_next();
+        Actions {
+            flush: must_flush.then_some(if self.unanswered == 0 { Flush::Now } else { Flush::Later }),
+            wake: self.waker.take_if(|_| must_wake),
+            disconnect: self.is_muted,
+            abandoned,
+        }
+    }
+
+    /// Returns whether a reply may be sent without a [`Task`].
+    pub(super) fn has_due(&self) -> bool {
+        self.has_next() && self.tracker.is_none()
+    }
+
     /// Returns whether the next reply in order is available.
-    pub(crate) fn has_next(&self) -> bool {
+    fn has_next(&self) -> bool {
         self.slots.front().is_some_and(|slot| slot.reply.is_some())
     }
 
@@ -174,6 +275,7 @@ impl Pending {
         self.slots.front()?.reply.as_ref()?;
         let ReplySlot { reply, protocol, .. } = self.slots.pop_front()?;
         self.first += 1;
+        self.has_unwritten |= !self.is_followed;
         self.repeatable.pop_front_if(|reads| reads.numbers().end == self.first);
         let reply = reply?;
         self.bytes -= reply.bytes();
@@ -192,9 +294,7 @@ impl Pending {
 
     /// Records the keys of a command that is about to be answered.
     pub(crate) fn set_keys(&mut self, number: u64, keys: ReplyKeys) {
-        if let Some(slot) = self.slots.get_mut((number - self.first) as usize) {
-            slot.keys = Some(Box::new(keys));
-        }
+        self.slots[(number - self.first) as usize].keys = Some(Box::new(keys));
     }
 
     /// Returns the numbers and the keys of the replies that wait for no earlier command.
@@ -208,9 +308,23 @@ impl Pending {
         self.slots.len()
     }
 
-    /// Returns the number of commands without a reply.
-    pub(crate) fn unanswered(&self) -> usize {
-        self.unanswered
+    /// Returns whether all replies are sent.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.slots.is_empty()
+    }
+
+    pub(super) fn is_muted(&self) -> bool {
+        self.is_muted
+    }
+
+    /// Returns whether commands may start, as far as their [path](Pending::allows) permits.
+    pub(super) fn is_open(&self) -> bool {
+        !self.is_muted && !self.waits_for_memory()
+    }
+
+    /// Returns the bytes of the replies since the last call. The next replies are probably as large.
+    pub(super) fn take_recent_reply_bytes(&mut self) -> usize {
+        std::mem::take(&mut self.recent_reply_bytes)
     }
 
     /// Returns the size in bytes of the replies that wait for earlier replies.
@@ -225,40 +339,4 @@ impl Pending {
 }
 
 #[cfg(test)]
-#[expect(clippy::disallowed_methods, reason = "reads the clock: for any instant")]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn replies_are_sent_in_command_order() {
-        let mut pending = Pending::default();
-        let numbers: Vec<u64> = (0..3)
-            .map(|_| pending.begin([Call::default()], Some(Path::Queued), Some(Protocol::Resp2), Instant::now()))
-            .collect();
-        pending.answer(numbers[1], Reply::text("abc"));
-        pending.answer(numbers[1], Reply::Null);
-        assert_eq!((pending.next(), pending.bytes(), pending.unanswered()), (None, 3, 2));
-        pending.answer(numbers[0], Reply::Int(1));
-        assert_eq!(pending.next(), Some((Reply::Int(1), Some(Protocol::Resp2))));
-        assert_eq!(pending.next(), Some((Reply::text("abc"), Some(Protocol::Resp2))));
-        assert_eq!((pending.next(), pending.bytes()), (None, 0));
-        let last = pending.begin([Call::default()], None, Some(Protocol::Resp3), Instant::now());
-        pending.answer(numbers[2], Reply::Int(3));
-        pending.answer(last, Reply::Null);
-        assert_eq!(pending.next(), Some((Reply::Int(3), Some(Protocol::Resp2))));
-        assert_eq!(pending.next(), Some((Reply::Null, Some(Protocol::Resp3))));
-        assert_eq!(pending.unanswered(), 0);
-    }
-
-    #[test]
-    fn commands_on_different_paths_wait_for_each_other() {
-        let paths = [Path::Read, Path::Queued, Path::Alone];
-        for (path, allowed) in paths.into_iter().zip([[true, false, false], [false, true, false], [false; 3]]) {
-            let mut pending = Pending::default();
-            let number = pending.begin([Call::default()], Some(path), Some(Protocol::Resp2), Instant::now());
-            assert_eq!(paths.map(|next| pending.allows(next)), allowed);
-            pending.answer(number, Reply::OK);
-            assert_eq!(paths.map(|next| pending.allows(next)), [true; 3]);
-        }
-    }
-}
+mod tests;

@@ -179,7 +179,7 @@ impl Reader {
     async fn start_buffered(&mut self, parser: &mut Parser, buffer: &mut BytesMut) -> io::Result<ReadOutcome> {
         self.replied_bytes = 0;
         self.session.check_token();
-        self.connection.begin_reading();
+        self.connection.set_reading(true);
         let buffered = buffer.len();
         let queued_bytes = self.session.queued_bytes();
         let outcome = self.process_buffer(parser, buffer).await?;
@@ -188,7 +188,7 @@ impl Reader {
             *buffer = BytesMut::from(&buffer[..]); // an idle connection must not keep the memory of a large command
         }
         self.segment.start(&self.connection).await?;
-        self.connection.end_reading();
+        self.connection.set_reading(false);
         Ok(outcome)
     }
 

@@ -4,7 +4,6 @@
 
 use super::clients::Clients;
 use super::closing::Closer;
-use super::database_writes::DatabaseWrites;
 use super::departed::RolesRead;
 use super::functions::Functions;
 use super::guesses::Guesses;
@@ -52,7 +51,6 @@ pub struct Server {
     pub(super) read_ahead: Budget,
     pub(super) large_replies: LargeReplies,
     pub(super) waiting_writes: Arc<WaitingWrites>,
-    pub(super) database_writes: Arc<DatabaseWrites>,
     pub(super) roles_read: RolesRead,
     /// Has a token for each connection that waits for the pacer, or for room in a lane.
     pub(super) queued: TaskTracker,
@@ -101,7 +99,6 @@ impl Server {
         Arc::new(Self {
             tracking: Tracking::new(executor.clone(), &channels.subscription_bytes),
             waiting_writes: WaitingWrites::new(store.process().tasks.clone()),
-            database_writes: Arc::default(),
             roles_read: RolesRead::default(),
             queued: TaskTracker::new(),
             closer: Closer::new(store.process()),

@@ -1,8 +1,7 @@
 //! Turns commands into requests of the executor, and their outcomes into replies.
 
-use super::Connection;
-use super::large_replies::Completion;
 use super::segment::Entry;
+use super::{Completion, Connection};
 use crate::COMMAND_TIMEOUT;
 use crate::commands::command::Command;
 use crate::executor::{Committed, Outcome, Request, Transaction};
@@ -36,7 +35,8 @@ pub(super) struct Sender<'a> {
 }
 
 impl Slot {
-    /// Returns the request of a started command, or answers it if its reply is known.
+    /// Returns the request of a started command, or answers it if its reply is known. That reply is flushed with the
+    /// next one.
     pub(super) fn request(
         connection: &Arc<Connection>,
         number: u64,
@@ -48,7 +48,8 @@ impl Slot {
         let is_lookup = matches!(entry, Entry::Command(Command::Get { .. } | Command::GetMany { .. }));
         let (transaction, is_exec) = match entry {
             Entry::Reply(reply) => {
-                connection.complete(number, [reply]);
+                // A client cannot use `QUEUED` before the reply of `EXEC`, and each write wakes it.
+                connection.settle([(number, reply)], Completion::Final, true);
                 return None;
             }
             Entry::Command(command) => (Transaction::of(database, command), false),
@@ -122,7 +123,7 @@ impl Slot {
     }
 
     fn send(&self, reply: Reply, is_followed: bool) {
-        let completion = if self.writes { Completion::Final(reply) } else { Completion::Read(reply) };
-        self.connection.settle(std::iter::once((self.number, completion)), is_followed);
+        let completion = if self.writes { Completion::Final } else { Completion::Read };
+        self.connection.settle([(self.number, reply)], completion, is_followed);
     }
 }

@@ -2,14 +2,49 @@
 //!
 //! A client whose write waits for admission may time out, and write the key again on another connection, in another
 //! lane. The first connection then looks half-closed, so its write still starts, and must do so first.
+//!
+//! A write of whole databases, such as `FLUSHDB`, is in no queue of the executor. So it keeps its place until it has
+//! ended, and is a *barrier* for the later writes of those databases.
 
-use crate::executor::KeyMap;
+use crate::DATABASES;
+use crate::commands::databases::DatabaseCommand;
+use crate::executor::{KeyMap, key_id};
 use parking_lot::Mutex;
+use shkv_net::platform::{FAULT_FLUSH_OVERTAKEN, has_fault};
 use shkv_net::task::boxed;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::SetOnce;
 use tokio_util::task::TaskTracker;
+
+/// What commands change.
+#[derive(Clone, Copy)]
+pub(super) enum Writes<'a> {
+    /// Keys of this database. The function returns their ids.
+    Keys(usize, &'a (dyn Fn() -> Vec<u64> + Sync)),
+    /// What a command changes that is sent in this database.
+    Databases(usize, &'a DatabaseCommand),
+}
+
+impl Writes<'_> {
+    /// Returns the ids for which the commands take a place, and those of the barriers that they wait for besides.
+    fn ids(self) -> (Vec<u64>, Vec<u64>) {
+        let barrier = |database: usize| u64::MAX - database as u64;
+        match self {
+            Self::Keys(_, keys) if has_fault(FAULT_FLUSH_OVERTAKEN) => (keys(), vec![]),
+            Self::Keys(database, keys) => (keys(), vec![barrier(database)]),
+            Self::Databases(own, command) => match command {
+                DatabaseCommand::List(_) => (vec![], vec![]),
+                DatabaseCommand::Flush { all: true } => ((0..DATABASES.len()).map(barrier).collect(), vec![]),
+                DatabaseCommand::Flush { all: false } => (vec![barrier(own)], vec![]),
+                DatabaseCommand::Swap(both) => (both.map(barrier).into(), vec![]),
+                DatabaseCommand::Copy { from, to, database, .. } => {
+                    (vec![key_id(own, from), key_id(*database, to)], vec![barrier(own), barrier(*database)])
+                }
+            },
+        }
+    }
+}
 
 /// Set when a segment and all that precede it no longer wait.
 type Started = Arc<SetOnce<()>>;
@@ -36,37 +71,37 @@ impl WaitingWrites {
         Arc::new(Self { last: Mutex::default(), is_empty: AtomicBool::new(true), tasks })
     }
 
-    /// Returns whether a write of one of the keys waits.
-    pub(super) fn has_any<K: IntoIterator<Item = u64>>(&self, keys: impl FnOnce() -> K) -> bool {
-        !self.is_empty.load(Ordering::Acquire) && {
+    /// Returns whether a write of a key waits.
+    pub(super) fn has(&self, key: u64) -> bool {
+        !self.is_empty.load(Ordering::Acquire) && self.last.lock().contains_key(&key)
+    }
+
+    /// Returns whether writes need no place, if they start now.
+    pub(super) fn may_skip(&self, writes: Writes<'_>) -> bool {
+        let is_first = |(keys, barriers): (Vec<u64>, Vec<u64>)| {
             let last = self.last.lock();
-            keys().into_iter().any(|key| last.contains_key(&key))
-        }
+            !keys.iter().chain(&barriers).any(|id| last.contains_key(id))
+        };
+        matches!(writes, Writes::Keys(..)) && (self.is_empty.load(Ordering::Acquire) || is_first(writes.ids()))
     }
 
     /// Takes the last place for each key, and calls `enter_lane` in the same step. In different orders, a segment
     /// could hold the room for which its predecessor waits.
-    pub(super) fn enter<T>(self: &Arc<Self>, keys: Vec<u64>, enter_lane: impl FnOnce() -> T) -> (WritePlace, T) {
+    pub(super) fn enter<T>(
+        self: &Arc<Self>,
+        writes: Option<Writes<'_>>,
+        enter_lane: impl FnOnce() -> T,
+    ) -> (WritePlace, T) {
+        let (keys, barriers) = writes.map(Writes::ids).unwrap_or_default();
         let own = Started::default();
         let mut last = self.last.lock();
+        let mut earlier = Vec::from_iter(barriers.iter().filter_map(|barrier| last.get(barrier).cloned()));
         let replaced = keys.iter().filter_map(|key| last.insert(*key, own.clone()));
-        let earlier = replaced.filter(|other| !Arc::ptr_eq(other, &own)).collect();
+        earlier.extend(replaced.filter(|other| !Arc::ptr_eq(other, &own)));
         self.is_empty.store(last.is_empty(), Ordering::Release);
         (WritePlace { table: self.clone(), keys, own, earlier }, enter_lane())
     }
-}
 
-impl WritePlace {
-    /// Waits until the earlier writes of its keys have started. Cancel-safe.
-    pub(super) async fn reached(&mut self) {
-        while let Some(earlier) = self.earlier.last() {
-            earlier.wait().await;
-            self.earlier.pop();
-        }
-    }
-}
-
-impl WaitingWrites {
     fn leave(&self, keys: &[u64], own: &Started) {
         let mut last = self.last.lock();
         for key in keys {
@@ -80,12 +115,22 @@ impl WaitingWrites {
     }
 }
 
+impl WritePlace {
+    /// Waits until the earlier writes of its keys have started. Cancel-safe.
+    pub(super) async fn reached(&mut self) {
+        while let Some(earlier) = self.earlier.last() {
+            earlier.wait().await;
+            self.earlier.pop();
+        }
+    }
+}
+
 impl Drop for WritePlace {
     fn drop(&mut self) {
         if self.earlier.is_empty() {
             return self.table.leave(&self.keys, &self.own);
         }
-        // Its connection has ended. The later writes must still wait for the earlier ones.
+        // It has not waited for the earlier writes, but the later ones must.
         let keys = std::mem::take(&mut self.keys);
         let earlier = std::mem::take(&mut self.earlier);
         let table = self.table.clone();
@@ -107,15 +152,28 @@ mod tests {
     #[tokio::test]
     async fn order_survives_the_end_of_a_connection_in_between() {
         let table = WaitingWrites::new(TaskTracker::new());
-        let [first, ended, mut last, mut other] =
-            [vec![1, 1], vec![1, 2], vec![1], vec![3]].map(|keys| table.enter(keys, || ()).0);
+        let [first, ended, mut last, mut other] = [vec![1, 1], vec![1, 2], vec![1], vec![3]]
+            .map(|keys| table.enter(Some(Writes::Keys(0, &|| keys.clone())), || ()).0);
         drop(ended);
         tokio::task::yield_now().await;
         assert_eq!((last.reached().now_or_never(), other.reached().now_or_never()), (None, Some(())));
         drop(first);
         last.reached().await;
-        assert!(table.has_any(|| [1]) && !table.has_any(|| [2]));
+        assert!(table.has(1) && !table.has(2));
         drop((last, other));
         assert!(table.is_empty.load(Ordering::Acquire));
+    }
+
+    #[tokio::test]
+    async fn flush_holds_only_the_later_writes_of_its_database() {
+        let table = WaitingWrites::new(TaskTracker::new());
+        let enter = |writes: Writes<'_>| table.enter(Some(writes), || ()).0;
+        let mut earlier = enter(Writes::Keys(3, &|| vec![1]));
+        let flush = enter(Writes::Databases(3, &DatabaseCommand::Flush { all: false }));
+        assert_eq!([3, 4].map(|database| table.may_skip(Writes::Keys(database, &|| vec![2]))), [false, true]);
+        let [mut first, mut second] = [2, 5].map(|key| enter(Writes::Keys(3, &|| vec![key])));
+        assert_eq!((earlier.reached().now_or_never(), first.reached().now_or_never()), (Some(()), None));
+        drop(flush);
+        assert_eq!(second.reached().now_or_never(), Some(()), "writes of other keys do not wait for each other");
     }
 }

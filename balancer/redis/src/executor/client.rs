@@ -21,7 +21,7 @@ pub(crate) struct ReplySize {
 /// A connection that identifies its requests by ascending numbers.
 pub(crate) trait Client: std::fmt::Debug + Send + Sync {
     /// Returns whether there is memory for the reply of a read. If not, it defers the requests from that one on.
-    fn accepts(self: Arc<Self>, number: u64, size: ReplySize) -> bool;
+    fn accepts(&self, number: u64, size: ReplySize) -> bool;
 
     /// Returns whether a request must be deferred instead of executed.
     fn defers(&self, number: u64) -> bool;
@@ -73,7 +73,7 @@ pub(super) fn accept_all(requests: &[Request], outcomes: &[Option<Committed>]) -
         if bytes <= TAIL_COPY_BYTES_MAX || client.defers(number) {
             continue;
         }
-        if client.clone().accepts(number, ReplySize { bytes, earlier_bytes }) {
+        if client.accepts(number, ReplySize { bytes, earlier_bytes }) {
             earlier_bytes += bytes;
         } else {
             are_accepted = false;

@@ -26,7 +26,7 @@ impl Parts {
 
 impl Request {
     /// Ends a request that waits for a round. Earlier parts may have had an effect.
-    pub(crate) fn refuse(self, failure: Failure) {
+    pub(super) fn refuse(self, failure: Failure) {
         let stopped = self.parts.filter(|parts| parts.removed > 0).map(|parts| parts.stopped(&failure));
         (self.on_done)(Err(stopped.unwrap_or(failure)));
     }

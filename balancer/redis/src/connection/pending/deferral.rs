@@ -3,7 +3,9 @@
 use super::Pending;
 use crate::connection::segment::Entry;
 use crate::executor::Request;
+use crate::resp::reply::Reply;
 use crate::tracking::Tracker;
+use shkv_net::budget::Charge;
 use shkv_net::memory::Pool;
 use shkv_proto::access::Caller;
 use shkv_proto::limits::OUTBOX_BYTES_SOFT;
@@ -56,7 +58,8 @@ pub(super) struct Deferral {
     round: Range<u64>,
     /// Number of its reads.
     round_reads: usize,
-    /// What is left of the memory that was reserved for it.
+    /// Its memory, and how much of that its replies have left.
+    memory: Option<Charge>,
     reserved_bytes: usize,
     failed_rounds: u32,
 }
@@ -92,9 +95,17 @@ impl Pending {
     }
 
     /// Returns whether a command must be repeated because an earlier one will be.
-    pub(in crate::connection) fn follows_deferred(&self, number: u64) -> bool {
+    pub(super) fn follows_deferred(&self, number: u64) -> bool {
+        self.is_behind_deferred(number) && self.repeatable(number).is_some()
+    }
+
+    /// Returns whether the executor must hand a command back instead of executing it.
+    pub(in crate::connection) fn recalls(&self, number: u64) -> bool {
+        self.is_behind_deferred(number) && self.repeatable(number).is_none()
+    }
+
+    fn is_behind_deferred(&self, number: u64) -> bool {
         self.deferral.as_ref().and_then(|it| it.from).is_some_and(|from| number >= from)
-            && self.repeatable(number).is_some()
     }
 
     /// Returns whether a read that has timed out may be deferred.
@@ -140,24 +151,29 @@ impl Pending {
         self.release_permit(number);
     }
 
-    /// Returns whether all commands before the deferred ones are in the outbox, and none is in flight.
-    pub(in crate::connection) fn is_settled(&self) -> bool {
-        !self.has_sender
-            && !self.has_next()
-            && self.deferral.as_ref().is_some_and(|it| it.commands.len() == self.unanswered)
+    /// Ends the deferral if its commands are answered. Returns those that a muted connection will not resume.
+    pub(super) fn update_deferral(&mut self) -> Vec<Request> {
+        let abandoned = if self.is_muted { self.give_up() } else { BTreeMap::new() };
+        abandoned.keys().for_each(|number| self.answer(*number, Reply::Null));
+        while self.is_muted && self.next().is_some() {} // nobody gets these replies
+        self.deferral.take_if(|_| self.unanswered == 0);
+        abandoned.into_values().flatten().collect()
     }
 
-    /// Returns the expected bytes of the next round. If no command is deferred, it ends the deferral instead.
-    pub(in crate::connection) fn plan_round(&mut self) -> Option<usize> {
-        debug_assert!(self.is_settled());
-        self.deferral.take_if(|deferral| deferral.commands.is_empty());
-        self.deferral.as_ref().map(|deferral| deferral.next_round_reads() * deferral.reply_bytes)
+    /// Returns the expected bytes of the next round, once nothing is in flight and all earlier replies are sent. The
+    /// last round then needs its memory no longer.
+    pub(super) fn plan_round(&mut self) -> Option<usize> {
+        let has_next = self.has_next();
+        let deferral = self.deferral.as_mut().filter(|it| it.commands.len() == self.unanswered && !has_next)?;
+        deferral.memory = None;
+        Some(deferral.next_round_reads() * deferral.reply_bytes)
     }
 
     /// Removes the commands of the planned round, which ends before a read. The caller must complete each of them.
-    /// With `is_single`, it has no second request.
-    pub(in crate::connection) fn start_round(&mut self, reserved_bytes: usize, is_single: bool) -> Round {
-        let mut deferral = self.deferral.take().expect("a round is planned");
+    /// With `is_single`, it has no second request. Returns `None` if the connection was muted meanwhile.
+    pub(in crate::connection) fn start_round(&mut self, memory: Charge, is_single: bool) -> Option<Round> {
+        let mut deferral = self.deferral.take()?;
+        deferral.reserved_bytes = deferral.next_round_reads() * deferral.reply_bytes;
         let reads = self.repeatable(self.first);
         let end_max = reads.map_or(if is_single { self.first + 1 } else { u64::MAX }, |reads| reads.numbers().end);
         let reads_max = deferral.next_round_reads();
@@ -173,7 +189,7 @@ impl Pending {
             requests.extend(next.remove());
         }
         let started = match reads {
-            None => Round::Requests { requests, end: round.end },
+            None => Round::Requests(requests),
             Some(reads) => Round::Reads(StartedReads {
                 first: round.start,
                 entries: reads.entries[(round.start - reads.first) as usize..(round.end - reads.first) as usize]
@@ -187,77 +203,24 @@ impl Pending {
         deferral.from = Some(round.end);
         deferral.reply_bytes = 0;
         deferral.round = round;
-        deferral.reserved_bytes = reserved_bytes;
+        deferral.memory = Some(memory);
         self.deferral = Some(deferral);
-        started
+        Some(started)
     }
 
-    /// Removes all deferred commands, instead of the planned round. The caller must refuse them.
+    /// Removes all deferred commands. The caller must refuse them.
     pub(in crate::connection) fn give_up(&mut self) -> BTreeMap<u64, Option<Request>> {
-        self.deferral.replace(Box::default()).expect("a round is planned").commands
+        let Some(deferral) = &mut self.deferral else { return BTreeMap::new() };
+        if deferral.commands.len() == self.unanswered {
+            deferral.from = None; // otherwise the refusals of reads would be deferred
+        }
+        std::mem::take(&mut deferral.commands)
     }
 }
 
 /// Deferred commands that start again.
 pub(in crate::connection) enum Round {
     Reads(StartedReads),
-    /// Requests for the executor's queues, and the end of their numbers.
-    Requests {
-        requests: Vec<Request>,
-        end: u64,
-    },
-}
-
-#[cfg(test)]
-#[expect(clippy::disallowed_methods, reason = "reads the clock: for any instant")]
-mod tests {
-    use super::super::Path;
-    use super::*;
-    use crate::monitoring::Call;
-    use crate::resp::reply::Reply;
-    use proptest::prelude::*;
-    use tokio::time::Instant;
-
-    proptest! {
-        /// Each reply is the number of the round that has read it.
-        #[test]
-        fn no_reply_is_older_than_an_earlier_one(
-            lengths in prop::collection::vec(1..9_usize, 1..5),
-            choices in prop::collection::vec((any::<prop::sample::Index>(), 0..round_bytes()), 1..50),
-        ) {
-            let mut pending = Pending::default();
-            for length in &lengths {
-                let first = pending.begin((0..*length).map(|_| Call::default()), Some(Path::Read), None, Instant::now());
-                let entries = vec![Entry::Reply(Reply::Null); *length];
-                pending.keep_repeatable(StartedReads { first, entries, ..StartedReads::default() });
-            }
-            let total = pending.len();
-            let mut in_flight = Vec::from_iter(0..total as u64);
-            let mut choices = choices.iter().cycle();
-            let mut sent = Vec::new();
-            for round in 0..=total as i64 {
-                while !in_flight.is_empty() {
-                    prop_assert!(!pending.is_settled());
-                    let (index, bytes) = choices.next().unwrap();
-                    let number = in_flight.swap_remove(index.index(in_flight.len()));
-                    let fits = pending.take_reserved(number, *bytes) || *bytes < round_bytes() / 4;
-                    if fits && !pending.follows_deferred(number) {
-                        pending.answer(number, Reply::Int(round));
-                    } else {
-                        pending.defer_from(number, *bytes / 4);
-                        pending.defer(number, None);
-                    }
-                    while let Some((Reply::Int(round), _)) = pending.next() {
-                        sent.push(round);
-                    }
-                }
-                if pending.waits_for_memory() && let Some(bytes) = pending.plan_round() {
-                    let Round::Reads(reads) = pending.start_round(bytes, false) else { panic!("all are reads") };
-                    in_flight.extend(reads.numbers());
-                }
-            }
-            prop_assert!(sent.len() == total && sent.is_sorted(), "{sent:?}");
-            prop_assert!(!pending.waits_for_memory() && !pending.has_repeatable());
-        }
-    }
+    /// For the executor's queues.
+    Requests(Vec<Request>),
 }

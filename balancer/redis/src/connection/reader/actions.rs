@@ -8,12 +8,13 @@ use crate::commands::config::{Config, EVENT_FLAGS};
 use crate::commands::databases::DatabaseCommand;
 use crate::commands::info::{self, ServerInfo};
 use crate::connection::clients::check_writer;
-use crate::connection::dispatch::{Needs, Writes};
+use crate::connection::dispatch::Needs;
 use crate::connection::functions::FunctionContext;
 use crate::connection::large_replies::within_budget;
 use crate::connection::pending::Path;
 use crate::connection::segment::{Entry, PENDING_MAX};
 use crate::connection::session::Action;
+use crate::connection::waiting_writes::Writes;
 use crate::connection::{Connection, key_counts, watch};
 use crate::executor::Transaction;
 use crate::resp::reply::{Protocol, Reply};
@@ -166,11 +167,7 @@ impl Reader {
         let needs = Needs {
             lane: Lane { resource: Resource::Keyspace(keyspace), class: WorkClass::Listing, size },
             cost: WorkClass::Listing.cost(),
-            writes: match command {
-                DatabaseCommand::List(_) => Writes::Nothing,
-                DatabaseCommand::Flush { all } => Writes::Flush((!all).then_some(database)),
-                DatabaseCommand::Copy { .. } | DatabaseCommand::Swap(_) => Writes::TwoDatabases,
-            },
+            writes: command.writes().then_some(Writes::Databases(database, &command)),
             may_follow: &|pending| pending.len() < PENDING_MAX && pending.allows(path) && !pending.has_repeatable(),
         };
         let admitted = match connection.admit(needs).await? {
@@ -184,13 +181,13 @@ impl Reader {
         let first = pending.begin([std::mem::take(&mut self.call)], Some(path), self.session.reply_protocol(), now);
         pending.keep_until_answered(first, admitted.permit, now);
         drop(pending);
-        let database_write = admitted.database_write;
+        let place = admitted.place;
         let options = connection.request_options(&self.caller(), command.timeout());
         let slots = self.cluster.as_mut().map_or_else(ListedSlots::all, |cluster| cluster.listed_slots(&command));
         server.store.process().tasks.clone().spawn(boxed(async move {
             let replaces_keys = matches!(command, DatabaseCommand::Flush { .. } | DatabaseCommand::Swap(_));
             let result = Box::pin(command.run(&server.executor, database, &slots, &options)).await;
-            drop(database_write);
+            drop(place);
             if replaces_keys && result.is_ok() {
                 server.tracking.flush(); // the feeds report it later
                 connection.set_keys(first, ReplyKeys { replaces_all: true, ..ReplyKeys::default() });
