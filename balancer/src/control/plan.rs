@@ -11,6 +11,7 @@ mod full_disks;
 mod gathering;
 mod instances;
 mod leader_balance;
+mod repairs;
 mod replication;
 mod reshards;
 mod unused_shards;
@@ -534,9 +535,7 @@ impl<'a> Planner<'a> {
             .replicas
             .iter()
             .filter(|replica| replica.role == ReplicaRole::Learner)
-            .filter(|replica| {
-                self.evacuating.contains(&replica.node) || self.is_outgrown_learner(shard, leader, replica)
-            })
+            .filter(|replica| self.is_futile_learner(shard, leader, replica))
             .map(|replica| replica.id)
             .collect();
         if abandoned.is_empty() {
@@ -596,13 +595,15 @@ impl<'a> Planner<'a> {
         if remove.contains(&leader.replica) {
             match self.successor(shard, leader, &remove) {
                 Some(next_leader) => return self.steps.push(Step::Transfer(shard.id, leader.node, next_leader)),
-                None if ready.is_empty() => return,
+                None if ready.is_empty() => return self.yield_to_repair(shard, leader),
                 None => remove.clear(), // the learner becomes a voter first and then leader, before the old leader is removed
             }
         }
         if self.has_quorum(shard, leader, &ready, &remove) {
             let change = ChangeReplicas { from: group.voters.clone(), learn: vec![], promote: ready, remove };
             self.steps.push(Step::Change(shard.id, leader.node, change));
+        } else {
+            self.yield_to_repair(shard, leader);
         }
     }
 

@@ -27,6 +27,8 @@ const PROGRESS_REQUESTS_MIN: u32 = 3;
 #[derive(Clone, Debug, Default)]
 pub(in crate::control) struct SimulatedNode {
     pub(in crate::control) live: bool,
+    /// The silence during which the balancer still reports it as up.
+    pub(in crate::control) unnoticed_for: Duration,
     pub(in crate::control) silent_for: Duration,
     pub(in crate::control) contacted_for: Duration,
     pub(in crate::control) replicas: BTreeMap<ShardId, ReplicaId>,
@@ -153,7 +155,7 @@ impl Model {
     pub(in crate::control) fn observed(&self) -> Observations {
         let report = |(id, simulated): (&NodeId, &SimulatedNode)| {
             let health = match simulated.silent_for.as_secs() {
-                _ if simulated.live => NodeHealth::Up,
+                _ if simulated.live || simulated.silent_for < simulated.unnoticed_for => NodeHealth::Up,
                 0..=5 => NodeHealth::Suspect,
                 _ => NodeHealth::Down,
             };
@@ -399,12 +401,14 @@ impl Model {
             return;
         }
         let can_commit = self.is_majority(shard, &group, &group.voters);
+        let keeps_quorum = self.is_majority(shard, &new_group, &new_group.voters);
+        // A leader refuses such a change, but the planner may rely on that only while a failure is unnoticed.
+        let is_excused = self.nodes.values().any(|simulated| !simulated.unnoticed_for.is_zero());
         assert!(
-            !can_commit || self.is_majority(shard, &new_group, &new_group.voters),
-            "shard {shard} would lose its quorum: {:?} of {new_group:?}",
-            change
+            !can_commit || keeps_quorum || is_excused,
+            "shard {shard} would lose its quorum: {change:?} of {new_group:?}"
         );
-        if can_commit {
+        if can_commit && keeps_quorum {
             self.groups.insert(shard, new_group);
         }
     }
@@ -582,6 +586,12 @@ impl Model {
 
     pub(in crate::control) fn kill(&mut self, id: NodeId) {
         self.nodes.get_mut(&id).unwrap().live = false;
+    }
+
+    /// Stops a node without closing its connections, so that the balancer notices it only after a while.
+    pub(in crate::control) fn hang(&mut self, id: NodeId, unnoticed_for: Duration) {
+        self.kill(id);
+        self.nodes.get_mut(&id).unwrap().unnoticed_for = unnoticed_for;
     }
 
     pub(in crate::control) fn revive(&mut self, id: NodeId) {

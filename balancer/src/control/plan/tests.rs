@@ -5,6 +5,7 @@ mod full_disks;
 mod growth;
 mod leaders;
 mod pins;
+mod repairs;
 
 use super::simulation::{Model, SimulatedNode, join_of, node};
 use super::*;
