@@ -94,7 +94,12 @@ impl Run {
         let reports = target.progress.report(self.output, rows_total);
         let copied = self.backup.copy_moment(target).await.map_err(|error| match error {
             BackupError::Cluster(error) => CliError::from(error),
-            BackupError::Store(error) => error.into(),
+            BackupError::Store(error) => {
+                if !error.is_unavailable {
+                    target.discard_unfinished();
+                }
+                error.into()
+            }
         })?;
         let restore_point = self.describe(&copied, target).await?;
         target.add(&restore_point)?;

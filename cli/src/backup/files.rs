@@ -68,12 +68,13 @@ impl Writer {
     /// Appends a page.
     ///
     /// # Errors
-    /// The file cannot be written.
+    /// The file cannot be written, or the disk has reached its reserve.
     pub fn add(&mut self, page: &Page) -> Result<(), StorageError> {
         let head = codec::encode(&page.head).map_err(|error| error.to_string())?;
         let header = Header { request: self.next, ..Header::new(Kind::Done) };
         let mut bytes = BytesMut::new();
         Frame::new(header, head, page.values.clone()).encode(&mut bytes);
+        self.folder.check_room(bytes.len() as u64)?;
         let (file, length) = match &mut self.file {
             Some(file) => file,
             none => none.insert((self.folder.begin(&file_name(self.next))?, 0)),

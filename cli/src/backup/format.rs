@@ -263,6 +263,10 @@ impl BackupDir {
         self.0.join(READERS_FILE).exclude_readers()
     }
 
+    pub fn is_remote(&self) -> bool {
+        self.0.is_remote()
+    }
+
     pub fn index_file(&self) -> Storage {
         self.0.join("index.json")
     }

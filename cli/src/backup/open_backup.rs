@@ -184,6 +184,24 @@ impl OpenBackup {
         Ok(())
     }
 
+    /// Deletes all pages that were written since the newest moment, so that a failed backup does not keep a disk full.
+    /// A bucket keeps them, because the next backup resumes from them.
+    pub fn discard_unfinished(&mut self) {
+        if self.folder.is_remote() {
+            return;
+        }
+        self.copies.get_mut().clear(); // closes their files
+        for name in self.names.get_mut().clone() {
+            let removed = match self.newest.get(&name) {
+                Some(shard) => self.folder.copy_at(shard).and_then(|copy| copy.remove_after(shard.pages)),
+                None => self.remove_if_unused(&name),
+            };
+            if let Err(error) = removed {
+                return outcome::warn(self.output, &format!("unfinished files are not deleted: {}", error.text));
+            }
+        }
+    }
+
     /// Returns the entry of a moment for a complete copy. `estimated_bytes` is as in [`Shard`].
     pub fn entry_of(&self, info: &ShardInfo, revision: u64, estimated_bytes: u64) -> Result<Shard, StorageError> {
         self.with_copy((info.keyspace, info.id), |copy| {

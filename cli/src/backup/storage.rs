@@ -8,6 +8,7 @@ use super::bandwidth::PART_BYTES;
 use super::bucket::{Bucket, BucketLease, Upload};
 use crate::terminal::outcome::CliError;
 use bytes::Bytes;
+use shkv_node::disk::space::RESERVE_BYTES_DEFAULT;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::{self, File, TryLockError};
@@ -195,16 +196,27 @@ impl Storage {
         }
     }
 
-    /// Returns the free space; `None` if the storage does not report it.
+    /// Returns the free space above the reserve, which a node on the same volume needs; `None` if the storage does not
+    /// report it. A small volume keeps half of its size.
     pub fn free_bytes(&self) -> Option<u64> {
         match self {
             Self::Disk(path) => {
                 let volume = rustix::fs::statvfs(path).ok().filter(|volume| volume.f_blocks > 0)?;
-                Some(volume.f_bavail.saturating_mul(volume.f_frsize))
+                let reserve_bytes = RESERVE_BYTES_DEFAULT.min(volume.f_blocks.saturating_mul(volume.f_frsize) / 2);
+                Some(volume.f_bavail.saturating_mul(volume.f_frsize).saturating_sub(reserve_bytes))
             }
             #[cfg(feature = "s3")]
             Self::Bucket(_) => None,
         }
+    }
+
+    /// Checks that this directory has [room](Self::free_bytes) for more bytes.
+    pub fn check_room(&self, bytes: u64) -> Result<(), StorageError> {
+        if self.free_bytes().is_some_and(|free| free < bytes) {
+            let advice = "free some, lower --keep, or use another disk";
+            return Err(format!("{self} has too little free space above the disk's reserve; {advice}").into());
+        }
+        Ok(())
     }
 
     /// Returns whether it is in a bucket.

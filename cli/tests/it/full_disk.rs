@@ -3,7 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test panics on errors")]
 #![expect(clippy::disallowed_methods, reason = "starts a timer: pauses between refused puts")]
 
-use crate::backup::start;
+use crate::backup::{run_json, run_refused, start};
 use crate::binaries::binary;
 use crate::space::random_bytes;
 use futures_util::StreamExt;
@@ -43,7 +43,7 @@ struct FullNode {
     client: Client,
     cluster: Cluster,
     disk: SmallDisk,
-    _folder: tempfile::TempDir,
+    folder: tempfile::TempDir,
 }
 
 fn key(number: u64) -> String {
@@ -91,7 +91,7 @@ impl FullNode {
         let flags: Vec<&str> = flags.split(' ').collect();
         let cluster = Cluster::start(binary(), &data.join("data"), &flags);
         load(&cluster.client().await, rows).await;
-        Self { client: cluster.client().await, cluster, disk, _folder: folder }
+        Self { client: cluster.client().await, cluster, disk, folder }
     }
 
     /// Puts a small row. Returns the code of the error, if it fails.
@@ -230,6 +230,48 @@ async fn start_flushes_more_deletes_than_the_disk_has_space() {
     node.restart_with(0).await;
     node.free_by_deleting(&[]).await;
     assert_eq!(node.client.count(..).await.unwrap(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "step disks: needs root, for a small file system"]
+async fn deletes_free_a_disk_that_another_program_has_filled() {
+    let rows = Rows { count: 30_000, value_bytes: 3_000, ttl: None };
+    for file_system in [FileSystem::Ext4, FileSystem::Xfs] {
+        let node = FullNode::loaded(file_system, rows, 4).await;
+        node.disk.take_free_space();
+        wait_until("the disk is full", async || node.refusal().await == Some(Some(RefusalCode::DiskFull))).await;
+        node.free_by_deleting(&Vec::from_iter(0..rows.count)).await;
+        assert!(node.folder.path().join("disk/data/Server0/margin").exists(), "{file_system:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "step disks: needs root, for a small file system"]
+async fn backup_stops_at_the_reserve_and_removes_its_rest() {
+    let (data, cluster) = start(&["--nodes", "1", "--shards", "8"]);
+    let client = cluster.client().await;
+    let folder = data.path().join("disk");
+    let disk = SmallDisk::mount(&folder);
+    let free_mib = || rustix::fs::statvfs(&folder).map(|it| (it.f_bavail * it.f_frsize) >> 20).unwrap();
+    // The disk keeps half of its size, which leaves room for some of the shards.
+    disk.fill((free_mib() / 2 + 20) << 20);
+    let backup = folder.join("backup");
+    let backup = backup.to_str().unwrap();
+    let rows = Rows { count: 10_000, value_bytes: 3_000, ttl: None };
+    for has_moment in [false, true] {
+        load(&client, rows).await;
+        let before = free_mib();
+        let error = run_refused(&cluster, &["backup", backup]);
+        assert!(error.contains("reserve"), "{error}");
+        assert!(free_mib() + 1 >= before, "{} of {before} MiB are free", free_mib());
+        if has_moment {
+            run_json(&cluster, &["backup", "verify", backup]);
+        }
+        client.delete_range(key(100)..).await.unwrap();
+        run_json(&cluster, &["backup", backup]);
+    }
+    run_json(&cluster, &["restore", backup, "--only", "default", "--into", "copy"]);
+    assert_eq!(client.keyspace("copy").await.unwrap().count(..).await.unwrap(), 100);
 }
 
 #[test]

@@ -96,20 +96,13 @@ impl CopyDir {
     pub(super) fn write_pack(&self, listing: &Listing, pages: Range<u64>) -> Result<(), StorageError> {
         let file = self.folder.join(&pack_name(&pages));
         let pages = self.pages(listing, pages);
-        self.check_room(pages.bytes() + pages.bytes() / RESERVE_DIVISOR)?;
+        self.folder.check_room(pages.bytes() + pages.bytes() / RESERVE_DIVISOR)?;
         let mut bytes = BytesMut::new();
         pages.read_frames(|frame| {
             frame.encode(&mut bytes);
             Ok(())
         })?;
         file.write(bytes)
-    }
-
-    fn check_room(&self, bytes: u64) -> Result<(), StorageError> {
-        match self.folder.free_bytes() {
-            Some(free) if free < bytes => Err(format!("{} has too little free space", self.folder).into()),
-            Some(_) | None => Ok(()),
-        }
     }
 
     /// Returns the compaction at a moment, if that is due. The moment must be the oldest or the newest one, as the
@@ -165,7 +158,7 @@ impl Compaction {
         self.view.read_last_states(&mut |row, value| {
             if rows.writer.bytes > checked_bytes {
                 checked_bytes = rows.writer.bytes;
-                copy.check_room(BUFFERED_BYTES + checked_bytes / RESERVE_DIVISOR)?;
+                copy.folder.check_room(BUFFERED_BYTES + checked_bytes / RESERVE_DIVISOR)?;
                 if stop.is_cancelled() {
                     return Err("the compaction was cancelled".to_owned().into());
                 }

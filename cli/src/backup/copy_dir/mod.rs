@@ -3,7 +3,7 @@
 use super::cache::Cache;
 use super::files::{FORMAT, Writer, truncate_to_valid_pages, with_checksum};
 use super::pages::PageRange;
-use super::storage::{Storage, StorageError};
+use super::storage::{Storage, StorageError, UNFINISHED};
 use bytes::Bytes;
 use hashbrown::HashMap;
 use serde::{Deserialize, Serialize};
@@ -144,6 +144,13 @@ impl CopyDir {
         self.folder.remove_all()
     }
 
+    /// Deletes the files from the page `end` on, the last ones first. No moment may have their pages.
+    pub fn remove_after(&self, end: u64) -> Result<(), StorageError> {
+        self.remove_entry(UNFINISHED)?;
+        let files = self.list()?.page_files(end..u64::MAX);
+        files.iter().rev().filter(|file| file.first >= end).try_for_each(|file| self.remove_entry(&file.name))
+    }
+
     fn remove_entry(&self, name: &str) -> Result<(), StorageError> {
         let entry = self.folder.join(name);
         if name.parse::<u64>().is_ok() { entry.remove_all() } else { entry.remove() }
@@ -193,7 +200,22 @@ impl CopyDir {
     /// Appends the rows in which a newer copy of the shard differs, so that this copy continues in its place. Returns
     /// `None` if this one has no base.
     pub fn absorb(&self, newer: &Self, newer_end: CopyEnd) -> Result<Option<Writer>, StorageError> {
-        let Some((mut writer, last)) = self.resume()? else { return Ok(None) };
+        let Some((writer, last)) = self.resume()? else { return Ok(None) };
+        let end = writer.next;
+        self.append_differences(writer, last, newer, newer_end).inspect_err(|error| {
+            if !error.is_unavailable {
+                let _ = self.remove_after(end); // frees the space, if the storage still works
+            }
+        })
+    }
+
+    fn append_differences(
+        &self,
+        mut writer: Writer,
+        last: Page,
+        newer: &Self,
+        newer_end: CopyEnd,
+    ) -> Result<Option<Writer>, StorageError> {
         let own = self.with_view(CopyEnd::before(writer.next), |view| Ok(view.clone()))?;
         if own.base.is_none() || last.head.progress.upto > newer_end.revision {
             return Ok(None);
