@@ -440,7 +440,8 @@ pub(crate) async fn create_cluster(cluster: &Arc<Cluster>, plan: &CreationPlan) 
         let creations = all_replicas(&map).filter(|(_, create)| create.shard != ShardId::SYSTEM);
         // A repeated creation may find a later map. Only the plan's nodes are known to have had no replicas.
         let creations = creations.filter(|(node, _)| plan.nodes.iter().any(|planned| planned.id == *node)).collect();
-        system::create_all(cluster, creations, 0).await.map_err(|error| StartError::Bootstrap(error.to_string()))
+        let created = system::create_all(cluster, creations, cluster.state().as_deref()).await;
+        created.map_err(|error| StartError::Bootstrap(error.to_string()))
     };
     match tokio::time::timeout(BOOTSTRAP_TIME_MAX, work).await {
         Ok(result) => result,
@@ -473,8 +474,8 @@ async fn create_system_shard(cluster: &Arc<Cluster>, plan: &CreationPlan) -> Res
     let map = layout::first_map(cluster.id, &plan.nodes, plan.layout);
     let mut rest: Vec<_> = all_replicas(&map).filter(|(_, create)| create.shard == ShardId::SYSTEM).collect();
     let one = rest.pop(); // not the first replica: it campaigns at once and needs the votes of the others
-    system::create_all(cluster, one.into_iter().collect(), 0).await?;
-    system::create_all(cluster, rest, 0).await?;
+    system::create_all(cluster, one.into_iter().collect(), None).await?;
+    system::create_all(cluster, rest, None).await?;
     Ok(())
 }
 

@@ -123,6 +123,8 @@ pub struct Setup {
     pub(crate) shard_bytes: Option<u64>,
     /// Whether the default keyspace of a new cluster has automatic sharding.
     pub(crate) is_default_auto: bool,
+    /// Whether a new cluster waits for its restore.
+    pub(crate) awaits_restore: bool,
     /// Secrets of the cluster; `None` if it is open.
     pub keyring: Option<Arc<Keyring>>,
 }
@@ -244,6 +246,11 @@ impl Cluster {
     /// Stores the holder of the controller lease.
     pub(crate) fn set_controller(&self, controller: Option<Controller>) {
         *self.controller.lock() = controller;
+    }
+
+    /// Returns whether the cluster waits for its restore, by the installed state.
+    pub(crate) fn awaits_restore(&self) -> bool {
+        self.state().is_some_and(|state| state.awaits_restore())
     }
 
     /// Installs the content of the system shard, unless the installed map has a higher epoch.
@@ -594,6 +601,7 @@ impl Cluster {
             replace_after: Duration::ZERO,
             shard_bytes: Some(1),
             is_default_auto: false,
+            awaits_restore: false,
             keyring: None,
         };
         Self::new(ClusterId(1), setup, CancellationToken::new(), TaskTracker::new())

@@ -21,7 +21,7 @@ use shkv_net::task::boxed;
 use shkv_proto::hashing::key_hash;
 use shkv_proto::limits::MAP_NODES_MAX;
 use shkv_proto::map::NodeInfo;
-use shkv_proto::message::{MapDone, ReplicaStatus, Role};
+use shkv_proto::message::{AWAITS_RESTORE_TAIL, MapDone, ReplicaStatus, Role};
 use shkv_proto::names::check_name;
 use shkv_proto::{ClusterId, Epoch, Frame, Header, Kind, NodeId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,13 +48,19 @@ pub(crate) async fn wait_for_all(
 ) -> Result<Option<(ClusterId, CreationPlan)>, StartError> {
     layout::check(layout, config.members.len()).map_err(StartError::Layout)?;
     let (sender, mut answers) = mpsc::channel(REGISTRATIONS_MAX);
-    let prober = Prober { own: own.clone(), own_balancer: config.addr.clone(), keyring: keyring.cloned() };
+    let prober = Prober {
+        own: own.clone(),
+        own_balancer: config.addr.clone(),
+        keyring: keyring.cloned(),
+        awaits_restore: config.awaits_restore,
+    };
     let mut probes = JoinSet::new();
     for source in config.members.iter().cloned().map(Source::Listed).chain([Source::Own]) {
         probes.spawn(boxed(prober.clone().run(source, sender.clone())));
     }
     let (registration_sender, mut registrations) = mpsc::channel(REGISTRATIONS_MAX);
-    let accepting = pre_bootstrap::accept_registrations(listener, Some(own), keyring, registration_sender);
+    let offer = pre_bootstrap::Offer::of(own, config.awaits_restore);
+    let accepting = pre_bootstrap::accept_registrations(listener, Some(offer), keyring, registration_sender);
     tokio::pin!(accepting);
     let mut registered = BTreeSet::from([own.advertised_addr.clone()]);
     let mut reports = Reports::new();
@@ -210,6 +216,7 @@ fn cluster_id(nodes: &[NodeInfo], layout: Bootstrap) -> ClusterId {
 struct Prober {
     own: OwnNode,
     own_balancer: String,
+    awaits_restore: bool,
     keyring: Option<Arc<Keyring>>,
 }
 
@@ -242,8 +249,14 @@ impl Prober {
         let link = Link::open(addr.to_owned(), hello, |_| Ok(()));
         let frame = Frame::new(Header::new(Kind::Map), vec![], vec![]);
         match link.ask::<MapDone>(frame, Instant::now() + FIND_REST_TIME_MAX).await {
-            Ok((MapDone { map, .. }, _)) => match &map.nodes[..] {
-                [node] if map.epoch == Epoch::NONE => self.probe_node(node.id, &node.addr).await,
+            Ok((MapDone { map, .. }, tail)) => match &map.nodes[..] {
+                [node] if map.epoch == Epoch::NONE => match self.probe_node(node.id, &node.addr).await? {
+                    // Otherwise the option would have no effect if only the creator lacked it.
+                    Answer::Node(_) if (tail == AWAITS_RESTORE_TAIL) != self.awaits_restore => {
+                        Err("only one of it and this member has --await-restore; give it to all or to none".into())
+                    }
+                    answer => Ok(answer),
+                },
                 _ => Ok(Answer::ClusterExists),
             },
             Err(CallError::Failure(_)) => Err("it is not a member with --bootstrap-all".into()),
@@ -293,7 +306,7 @@ mod tests {
         let sources = sources.chain(registered.chars().map(|host| (Source::Registered(format!("{host}:2")), host)));
         let mut reports: Reports = sources.map(|(source, host)| (source, Ok(node(host)))).collect();
         reports.values_mut().flatten().filter(|node| node.info.name == "c").for_each(change);
-        let config = MemberConfig { addr: format!("{own}:1"), members, creates_alone: false };
+        let config = MemberConfig { addr: format!("{own}:1"), members, creates_alone: false, awaits_restore: false };
         decide(&config, &reports, LAYOUT).map(|(id, _)| id)
     }
 

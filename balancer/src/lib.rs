@@ -80,6 +80,7 @@ pub struct CoreConfig {
     pub replace_after: Duration,
     pub shard_bytes: Option<u64>,
     pub is_default_auto: bool,
+    pub awaits_restore: bool,
     pub never_controls: bool,
     pub keyring: Option<Arc<Keyring>>,
     pub published: Published,
@@ -199,6 +200,7 @@ pub async fn start(
         replace_after: config.replace_after,
         shard_bytes: config.shard_bytes.map(|bytes| bytes.max(1)),
         is_default_auto: config.is_default_auto,
+        awaits_restore: config.awaits_restore,
         keyring: config.keyring,
     };
     let cluster = Arc::new(Cluster::new(id, setup, stop.clone(), tasks));

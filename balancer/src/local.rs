@@ -69,6 +69,10 @@ impl LocalBalancer for Local {
         self.cluster.level()
     }
 
+    fn awaits_restore(&self) -> bool {
+        self.cluster.awaits_restore()
+    }
+
     fn send(&self, request: LocalRequest, on_response: OnResponse) {
         let cluster = &self.cluster;
         let LocalRequest {

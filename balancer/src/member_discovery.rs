@@ -10,6 +10,7 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock, starts tasks and waits")]
 
 use crate::bootstrap::{FIND_REST_TIME_MAX, REGISTRATIONS_MAX, Search, probe_until_found};
+use crate::pre_bootstrap::Offer;
 use crate::{OwnNode, pre_bootstrap};
 use shkv_net::access::Keyring;
 use shkv_net::addr;
@@ -38,6 +39,8 @@ pub(crate) struct MemberConfig {
     pub(crate) members: Vec<String>,
     /// Whether it creates a cluster of only itself if it finds none.
     pub(crate) creates_alone: bool,
+    /// Whether a new cluster waits for its restore.
+    pub(crate) awaits_restore: bool,
 }
 
 impl MemberConfig {
@@ -67,7 +70,7 @@ pub(crate) async fn find(
     probed.iter().for_each(|addr| start_probe(addr));
     let (registration_sender, mut registrations) = mpsc::channel(REGISTRATIONS_MAX);
     // A member that may create a cluster alone must not be part of another creation.
-    let offered = (!config.creates_alone).then_some(own);
+    let offered = (!config.creates_alone).then(|| Offer::of(own, config.awaits_restore));
     let accepting = pre_bootstrap::accept_registrations(listener, offered, keyring, registration_sender);
     tokio::pin!(accepting);
     let mut answered = BTreeSet::new();

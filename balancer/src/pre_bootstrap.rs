@@ -11,7 +11,7 @@ use shkv_net::session::{Session, accept_with_keyring};
 use shkv_net::task::boxed;
 use shkv_proto::limits::Limits;
 use shkv_proto::map::NodeInfo;
-use shkv_proto::message::{BuildInfo, Failure, Hello, Join, MapDone, Role, Welcome};
+use shkv_proto::message::{AWAITS_RESTORE_TAIL, BuildInfo, Failure, Hello, Join, MapDone, Role, Welcome};
 use shkv_proto::{ClusterId, Frame, Kind, Map, codec};
 use std::sync::Arc;
 use tokio::io::AsyncWriteExt;
@@ -22,12 +22,25 @@ const CONNECTIONS_MAX: usize = 2_000;
 /// Time after which clients should retry, in milliseconds.
 const RETRY_MS: u32 = 200;
 
+/// The node that another member may include in a new cluster.
+#[derive(Clone, Debug)]
+pub(crate) struct Offer {
+    node: NodeInfo,
+    /// Whether that cluster must wait for its restore.
+    awaits_restore: bool,
+}
+
+impl Offer {
+    pub(crate) fn of(own: &OwnNode, awaits_restore: bool) -> Self {
+        Self { node: NodeInfo::new(own.id, "", own.advertised_addr.clone()), awaits_restore }
+    }
+}
+
 /// Accepts connections and sends the addresses of nodes that register to `registrations`. Runs until it is dropped,
-/// which closes the connections that it has accepted. `offered` is the node that another member may include in a new
-/// cluster.
+/// which closes the connections that it has accepted.
 pub(crate) async fn accept_registrations(
     listener: &TcpListener,
-    offered: Option<&OwnNode>,
+    offered: Option<Offer>,
     keyring: Option<&Arc<Keyring>>,
     registrations: mpsc::Sender<String>,
 ) {
@@ -38,7 +51,7 @@ pub(crate) async fn accept_registrations(
         let (stream, permit) = admission::accept(listener, permits.clone().acquire_owned(), report).await;
         let registrations = registrations.clone();
         let keyring = keyring.cloned();
-        let offered = offered.map(|node| NodeInfo::new(node.id, "", node.advertised_addr.clone()));
+        let offered = offered.clone();
         serving.spawn(boxed(async move {
             serve(stream, offered, keyring.as_ref(), &registrations).await;
             drop(permit);
@@ -49,7 +62,7 @@ pub(crate) async fn accept_registrations(
 
 async fn serve(
     stream: TcpStream,
-    offered: Option<NodeInfo>,
+    offered: Option<Offer>,
     keyring: Option<&Arc<Keyring>>,
     registrations: &mpsc::Sender<String>,
 ) {
@@ -68,7 +81,8 @@ async fn serve(
         {
             return;
         }
-        let (kind, head) = if let Some(node) = offered.as_ref().filter(|_| frame.header.kind == Kind::Map) {
+        let offered = offered.as_ref().filter(|_| frame.header.kind == Kind::Map);
+        let (kind, head) = if let Some(Offer { node, .. }) = offered {
             let map = Map { nodes: vec![node.clone()], ..Map::empty(ClusterId(0)) };
             (Kind::Done, codec::encode(&MapDone { map, leaders: vec![] }))
         } else {
@@ -76,7 +90,8 @@ async fn serve(
             (Kind::Failed, codec::encode(&Failure::Busy { retry_after_ms: RETRY_MS, text }))
         };
         let Ok(head) = head else { return };
-        let answer = Frame::new(frame.header.answer(kind), head, vec![]);
+        let tail = if offered.is_some_and(|offer| offer.awaits_restore) { AWAITS_RESTORE_TAIL } else { &[] };
+        let answer = Frame::new(frame.header.answer(kind), head, tail);
         let mut bytes = BytesMut::with_capacity(answer.wire_bytes());
         answer.encode(&mut bytes);
         if writer.write_all(&bytes).await.is_err() {

@@ -28,8 +28,9 @@ use shkv_proto::codec::{self, CodecError};
 use shkv_proto::kind::Class;
 use shkv_proto::limits::{CREDIT_REQUESTS, Limits, OUTBOX_BYTES_SOFT};
 use shkv_proto::message::{
-    AccessRequest, Admin, BuildInfo, Changes, Failure, Hello, Join, JoinDone, LeadersRequest, LevelRequest, MapDone,
-    PreferDomains, ReadModeRequest, RefusalCode, Role, SetQuota, StatusDone, Welcome, counted_kind,
+    AWAITS_RESTORE_TAIL, AccessRequest, Admin, BuildInfo, Changes, Failure, Hello, Join, JoinDone, LeadersRequest,
+    LevelRequest, MapDone, PreferDomains, ReadModeRequest, RefusalCode, Role, SetQuota, StatusDone, Welcome,
+    counted_kind,
 };
 use shkv_proto::route::Routes;
 use shkv_proto::slots::check_routing;
@@ -289,12 +290,11 @@ impl ProxyConnection {
                 }
             }
             Kind::Map if header.epoch != Epoch::NONE => {
-                let cluster = self.cluster.clone();
-                let caller = self.caller.clone();
-                self.answer_later(header, async move {
-                    system::catch_up(&cluster, deadline).await?;
-                    Ok(map_done(&cluster.routes(), &caller))
-                });
+                let connection = self.clone();
+                self.cluster.tasks.spawn(boxed(async move {
+                    let answer = Box::pin(connection.newest_map(header, deadline)).await;
+                    connection.finish(header, answer);
+                }));
                 return Ok(None);
             }
             Kind::Map => return done(header, &map_done(routes, &self.caller)).map(Some),
@@ -375,6 +375,11 @@ impl ProxyConnection {
                 self.answer_later(header, async move { control::claims::handle_request(&cluster, request).await });
                 return Ok(None);
             }
+            Kind::EndRestoreWait => {
+                let cluster = self.cluster.clone();
+                self.answer_later(header, async move { control::restore_wait::end(&cluster).await });
+                return Ok(None);
+            }
             Kind::ReadMode => {
                 let request: ReadModeRequest = codec::decode(&frame.head).map_err(malformed)?;
                 if let Some(mode) = request.set {
@@ -450,6 +455,13 @@ impl ProxyConnection {
             let answer = Box::pin(work).await.and_then(|head| done(header, &head));
             connection.finish(header, answer);
         }));
+    }
+
+    /// Returns the response with a map that includes all earlier changes.
+    async fn newest_map(&self, header: Header, deadline: Instant) -> Result<Frame, Failure> {
+        system::catch_up(&self.cluster, deadline).await?;
+        let tail = if self.cluster.awaits_restore() { AWAITS_RESTORE_TAIL } else { &[] };
+        Ok(Frame { tail: tail.into(), ..done(header, &map_done(&self.cluster.routes(), &self.caller))? })
     }
 
     /// Answers a request. The node's answer is sent with the client's request id.

@@ -32,7 +32,12 @@ pub(crate) async fn find(
         let search = bootstrap::find(&config.nodes, config.expect, listener, keyring, stop, tasks).await;
         return FoundCluster::of(search, config.bootstrap, config.cluster);
     };
-    let mut member = MemberConfig { addr: config.addr.clone(), members: config.nodes.clone(), creates_alone: false };
+    let mut member = MemberConfig {
+        addr: config.addr.clone(),
+        members: config.nodes.clone(),
+        creates_alone: false,
+        awaits_restore: config.awaits_restore,
+    };
     if let Some(layout) = config.bootstrap.filter(|_| member.lists_others())
         && let Some((id, plan)) = founding::wait_for_all(own, &member, layout, listener, keyring).await?
     {

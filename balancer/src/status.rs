@@ -95,6 +95,7 @@ fn problems_in(cluster: &Cluster, status: &StatusDone) -> Vec<Problem> {
     let stalled = reshards.filter_map(|reshard| Some((reshard.keyspace, reshard.stall(now)?.to_owned())));
     let own_starvation = member::with(Member::starved_of).map(|budget| (&cluster.setup.addr[..], budget));
     let evidence = evidence
+        .with_restore_wait(cluster.awaits_restore())
         .with_stalled_reshards(stalled.collect())
         .with_starvation(cluster.health(Health::starved_nodes), own_starvation);
     problems::find(&evidence.with_quotas(cluster.keyspaces().unwrap_or_default().quotas))

@@ -8,7 +8,9 @@ use crate::cluster::Cluster;
 use crate::control::{self, lease};
 use crate::forward::{self, Request, ShardSelector};
 use crate::layout::{first_map, with_slots};
-use crate::system_rows::{self, BACKUP, CONTROLLER, LEASE, META, ROWS_MAX, RowsError, SLOTS, SystemRow, SystemState};
+use crate::system_rows::{
+    self, BACKUP, CONTROLLER, LEASE, META, ROWS_MAX, RestoreWait, RowsError, SLOTS, SystemRow, SystemState,
+};
 use bytes::Bytes;
 use rand::RngExt;
 use shkv_net::call::{self, Attempt, AttemptError, RetryKind, Span};
@@ -17,13 +19,13 @@ use shkv_net::link::{self, CallError};
 use shkv_net::platform;
 use shkv_net::task::boxed;
 use shkv_proto::codec::{self, CodecError};
-use shkv_proto::feature::{FLOOR, is_behind};
+use shkv_proto::feature::{FLOOR, Feature, is_behind};
 use shkv_proto::map::NodeInfo;
 use shkv_proto::merge::{Page, Row};
 use shkv_proto::message::ListenerKind;
 use shkv_proto::message::{
-    Batch, BatchDone, BatchOp, Condition, Consistency, Controller, CreateReplica, Failure, FirstRevision, Get, GetDone,
-    RecordBackup, RetryId, Scan, WriteId,
+    Batch, BatchDone, BatchOp, Condition, Consistency, Controller, CreateReplica, Failure, Get, GetDone, RecordBackup,
+    RefusalCode, RetryId, Scan, ShardStart, WriteId,
 };
 use shkv_proto::{Epoch, Frame, Header, KeyspaceId, Kind, Map, NodeId, ShardId};
 use std::sync::Arc;
@@ -271,6 +273,13 @@ pub(crate) async fn write_first(
     }
     let mut first = SystemState::of(map.clone());
     first.level.level = level;
+    if cluster.setup.awaits_restore {
+        if !Feature::RestoreWait.is_in(level) {
+            let text = "--await-restore needs this release on all nodes";
+            return Err(Failure::refusal(RefusalCode::Version, text).into());
+        }
+        first.restore_wait = Some(RestoreWait::default());
+    }
     if cluster.setup.is_default_auto
         && let Some(keyspace) = map.keyspaces.first()
         && let Err(failure) = control::auto_sharding::enable(&mut first, keyspace.id)
@@ -388,21 +397,22 @@ async fn send(cluster: &Arc<Cluster>, frame: Frame, consistency: Consistency) ->
 }
 
 /// Creates replicas, unless they exist already. Replicas that campaign are created last: otherwise they would request votes from
-/// replicas that do not exist yet, and wait a whole election timeout before the next attempt.
+/// replicas that do not exist yet, and wait a whole election timeout before the next attempt. Only the system
+/// shard is created without a `state`.
 pub(crate) async fn create_all(
     cluster: &Arc<Cluster>,
     creations: Vec<(NodeId, CreateReplica)>,
-    revision: u64,
+    state: Option<&SystemState>,
 ) -> Result<(), CallError> {
     let (last, first) = creations.into_iter().partition(|(_, create)| create.campaign);
-    create_concurrently(cluster, first, revision).await?;
-    create_concurrently(cluster, last, revision).await
+    create_concurrently(cluster, first, state).await?;
+    create_concurrently(cluster, last, state).await
 }
 
 async fn create_concurrently(
     cluster: &Arc<Cluster>,
     creations: Vec<(NodeId, CreateReplica)>,
-    revision: u64,
+    state: Option<&SystemState>,
 ) -> Result<(), CallError> {
     let mut creations = creations.into_iter();
     let mut in_flight = JoinSet::new();
@@ -411,7 +421,8 @@ async fn create_concurrently(
             && let Some((node, create)) = creations.next()
         {
             let cluster = cluster.clone();
-            in_flight.spawn(boxed(async move { create_one(&cluster, node, &create, revision).await }));
+            let start = state.map(|state| state.start_of(create.shard)).unwrap_or_default();
+            in_flight.spawn(boxed(async move { create_one(&cluster, node, &create, start).await }));
         }
         match in_flight.join_next().await {
             None => return Ok(()),
@@ -422,17 +433,13 @@ async fn create_concurrently(
 }
 
 /// Creates one replica. The request is idempotent, so it is retried after every failure except a refusal, up to [`CREATE_TIME_MAX`].
-/// `revision` is the shard's revision before its first log entry.
 pub(crate) async fn create_one(
     cluster: &Cluster,
     node: NodeId,
     create: &CreateReplica,
-    revision: u64,
+    start: ShardStart,
 ) -> Result<(), CallError> {
-    let tail = match revision {
-        0 => Bytes::new(),
-        _ => codec::encode(&FirstRevision { revision }).map_err(|error| Failure::malformed(&error))?.into(),
-    };
+    let tail = Bytes::from(start.encode().map_err(|error| Failure::malformed(&error))?);
     let deadline = Instant::now() + CREATE_TIME_MAX;
     let head = Bytes::from(codec::encode(create).map_err(|error| Failure::malformed(&error))?);
     let header = Header { shard: create.shard, ..Header::new(Kind::CreateReplica) };

@@ -3,6 +3,7 @@
 //!
 //! | key             | value                                                                       | part of the map |
 //! |-----------------|-----------------------------------------------------------------------------|-----|
+//! | `awaited`       | `RestoreWait` as JSON, if the cluster was created to wait for its restore   | yes |
 //! | `closing`       | the epoch at which a drop has started to close shards, as JSON                | yes |
 //! | `keyspace/<id>` | [`KeyspaceInfo`]                                                            | yes |
 //! | `meta`          | `Meta`; missing if the creation of the cluster was interrupted              | yes |
@@ -35,7 +36,7 @@ use crate::versions::FirstRevisions;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use shkv_proto::codec::{self, CodecError};
 use shkv_proto::limits::{MAP_NODES_MAX, MAP_SHARDS_MAX};
-use shkv_proto::message::{Batch, BatchOp, Condition, Controller, Event, RemovedNode};
+use shkv_proto::message::{Batch, BatchOp, Condition, Controller, Event, RemovedNode, ShardStart};
 use shkv_proto::partition::Separator;
 use shkv_proto::route::Swap;
 use shkv_proto::{ClusterId, Epoch, KeyspaceId, Map, ShardId};
@@ -147,6 +148,17 @@ pub(crate) struct RestoreClaim {
     pub(crate) revisions: Vec<(ShardId, u64)>,
 }
 
+/// The wait of a new cluster for its restore. Shards that are created during it start closed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct RestoreWait {
+    /// The first shard that starts open, once a restore has written all rows. Kept after the wait, because a replica
+    /// that is added later may replay the whole log.
+    pub(crate) first_open: Option<ShardId>,
+    /// Whether the earlier shards that no restore has taken over are open.
+    pub(crate) is_over: bool,
+}
+
 /// A row as it was read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct SystemRow {
@@ -177,6 +189,8 @@ pub struct SystemState {
     pub(crate) swaps: BTreeMap<KeyspaceId, Swap>,
     /// The keyspaces that restores have claimed. Each change gives the map a new epoch.
     pub(crate) restores: BTreeMap<KeyspaceId, RestoreClaim>,
+    /// Set if the cluster was created to wait for its restore.
+    pub(crate) restore_wait: Option<RestoreWait>,
     /// The revisions at which keyspaces start whose names were used before.
     pub(crate) first_revisions: FirstRevisions,
     /// Set while shards are being closed for a drop, to the epoch of the map before. Removing it opens them again.
@@ -231,12 +245,25 @@ impl SystemState {
             quotas: BTreeMap::new(),
             swaps: BTreeMap::new(),
             restores: BTreeMap::new(),
+            restore_wait: None,
             first_revisions: FirstRevisions::default(),
             closing: None,
             pending_nodes,
             removed_nodes: vec![],
             events: vec![],
         }
+    }
+
+    /// Returns whether the cluster waits for its restore.
+    pub(crate) fn awaits_restore(&self) -> bool {
+        self.restore_wait.is_some_and(|wait| !wait.is_over)
+    }
+
+    /// Returns the state of a shard before its first log entry.
+    pub(crate) fn start_of(&self, shard: ShardId) -> ShardStart {
+        let precedes_end = |wait: RestoreWait| wait.first_open.is_none_or(|first| shard < first);
+        let is_closed = shard != ShardId::SYSTEM && self.restore_wait.is_some_and(precedes_end);
+        ShardStart { revision: self.first_revisions.of_shard(shard), is_closed }
     }
 
     /// Adds an action of the controller, and drops the oldest if there are more than [`EVENTS_MAX`].
@@ -275,6 +302,9 @@ impl SystemState {
         }
         if self.first_revisions != FirstRevisions::default() {
             rows.insert(b"versions".to_vec(), json_of(&self.first_revisions)?);
+        }
+        if let Some(wait) = &self.restore_wait {
+            rows.insert(b"awaited".to_vec(), json_of(wait)?);
         }
         if let Some(epoch) = self.closing {
             rows.insert(b"closing".to_vec(), json_of(&epoch)?);
@@ -435,6 +465,7 @@ pub(crate) fn state_of(cluster: ClusterId, rows: &[SystemRow]) -> Result<Option<
                 state.restores.insert(claim.keyspace, claim);
             }
             Some(b"versions") => state.first_revisions = json_in(row)?,
+            Some(b"awaited") => state.restore_wait = Some(json_in(row)?),
             Some(b"closing") => state.closing = Some(json_in(row)?),
             Some(b"event") => state.events.push(value_of(row)?),
             Some(_) | None => {}
@@ -468,6 +499,17 @@ fn bad_row(row: &SystemRow, error: CodecError) -> RowsError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn later_replicas_start_like_the_first_ones() {
+        let mut state = SystemState::of(Map::empty(ClusterId(1)));
+        let closed = |state: &SystemState| [0, 1, 2].map(|shard| state.start_of(ShardId(shard)).is_closed);
+        assert_eq!(closed(&state), [false; 3]);
+        state.restore_wait = Some(RestoreWait::default());
+        assert_eq!(closed(&state), [false, true, true]);
+        state.restore_wait = Some(RestoreWait { first_open: Some(ShardId(2)), is_over: true });
+        assert_eq!(closed(&state), [false, true, false]);
+    }
 
     #[test]
     fn update_does_not_recreate_a_row_of_automatic_sharding() {

@@ -137,7 +137,7 @@ impl Client {
     async fn open_seeds(seeds: Vec<Link>, config: ClientConfig, credentials: Credentials) -> Result<Self, Error> {
         let span = span_of(config.deadline);
         let seeds_ref = &seeds;
-        let (done, limits) = call(RetryKind::Read, span, |_| async move {
+        let (done, _, limits) = call(RetryKind::Read, span, |_| async move {
             first_map(seeds_ref, &[], Epoch::NONE, span.deadline).await.map_err(|error| match error {
                 // No server can be reached, so fail without a retry. If a server has denied access, report that, because it is more useful.
                 CallError::Link(LinkError::NotSent(text)) => {

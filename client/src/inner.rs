@@ -25,7 +25,7 @@ use shkv_proto::feature::FLOOR;
 use shkv_proto::frame::{Frame, Header, Kind};
 use shkv_proto::ids::{ClusterId, Epoch, KeyspaceId, NodeId, ShardId};
 use shkv_proto::limits::{Limits, NAME_BYTES_MAX};
-use shkv_proto::message::{self, Failure, MapDone, RefusalCode, Role, Welcome};
+use shkv_proto::message::{self, AWAITS_RESTORE_TAIL, Failure, MapDone, RefusalCode, Role, Welcome, awaiting_restore};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -205,7 +205,7 @@ impl Inner {
         if let Some(id) = find_cached(&self.view()) {
             return Ok(id);
         }
-        self.fetch_map(self.view().routes.map().epoch, deadline).await?;
+        let tail = self.fetch_map_and_tail(self.view().routes.map().epoch, deadline).await?;
         if !self.may_have_balancer()
             && find_cached(&self.view()).is_none()
             && Instant::now() + NODE_MAP_DELAY < deadline
@@ -215,6 +215,9 @@ impl Inner {
         }
         let view = self.view();
         find_cached(&view).ok_or_else(|| {
+            if tail == AWAITS_RESTORE_TAIL {
+                return awaiting_restore().into();
+            }
             let names: Vec<&str> = view.routes.map().keyspaces.iter().map(|info| info.name.as_str()).collect();
             let text = format!("keyspace {name:?} does not exist; existing ones: {}", names.join(", "));
             Error::refused(RefusalCode::UnknownKeyspace, text)
@@ -257,12 +260,17 @@ impl Inner {
     /// Fetches the map. Unless `stale_epoch` is `Epoch::NONE`, it is the epoch of a map that the caller found outdated, and a balancer then
     /// reads a newer map before it responds.
     pub(crate) async fn fetch_map(&self, stale_epoch: Epoch, deadline: Instant) -> Result<(), Error> {
+        self.fetch_map_and_tail(stale_epoch, deadline).await.map(drop)
+    }
+
+    /// Like [`Inner::fetch_map`], and returns the tail of the response.
+    async fn fetch_map_and_tail(&self, stale_epoch: Epoch, deadline: Instant) -> Result<Bytes, Error> {
         let view = self.view();
         let from = self.seed.load(Ordering::Relaxed);
         let mut seeds = self.seeds.clone();
         seeds.rotate_left(from % self.seeds.len());
         let peers = if self.config.through_balancer { vec![] } else { view.peers().cloned().collect() };
-        let (done, _) = first_map(&seeds, &peers, stale_epoch, deadline)
+        let (done, tail, _) = first_map(&seeds, &peers, stale_epoch, deadline)
             .await
             .map_err(|error| Error::from(shkv_net::call::read_failure(&self.refused_or(error))))?;
         check_map(&done, Some(view.routes.map().cluster))?;
@@ -271,7 +279,7 @@ impl Inner {
         if done.map.epoch >= current.routes.map().epoch {
             *current = Arc::new(View::new(done.map, &done.leaders, &self.connector, &self.seeds, Some(&current)));
         }
-        Ok(())
+        Ok(tail)
     }
 }
 
@@ -325,7 +333,7 @@ pub(crate) async fn first_map(
     peers: &[Arc<Peer>],
     stale_epoch: Epoch,
     deadline: Instant,
-) -> Result<(MapDone, Limits), CallError> {
+) -> Result<(MapDone, Bytes, Limits), CallError> {
     let until = if peers.is_empty() { deadline } else { call::attempt_deadline(deadline, Instant::now()) };
     let error = match fetch_first(seeds.to_vec(), stale_epoch, CONNECT_TIME_MAX, until).await {
         Ok(found) => return Ok(found),
@@ -344,12 +352,9 @@ async fn fetch_first(
     stale_epoch: Epoch,
     connect_timeout: Duration,
     until: Instant,
-) -> Result<(MapDone, Limits), CallError> {
+) -> Result<(MapDone, Bytes, Limits), CallError> {
     let header = Header { epoch: stale_epoch, ..Header::new(Kind::Map) };
-    let fetch = |link: Link| async move {
-        let (map, _, limits) = query::<MapDone>(&link, header, connect_timeout, until).await?;
-        Ok((map, limits))
-    };
+    let fetch = |link: Link| async move { query::<MapDone>(&link, header, connect_timeout, until).await };
     staggered::first(links.into_iter().map(fetch)).await.map_err(|errors| {
         let at = errors.iter().position(was_sent).unwrap_or(0);
         errors.into_iter().nth(at).unwrap_or_else(|| Failure::unknown("there is no server to connect to").into())

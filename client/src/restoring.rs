@@ -7,6 +7,7 @@
 //!
 //! A restore claims its keyspace before it closes a shard, which excludes reshards and swaps.
 
+mod awaited;
 mod claim;
 mod contents;
 mod resharded;
@@ -25,8 +26,8 @@ use shkv_proto::frame::Kind;
 use shkv_proto::ids::{KeyspaceId, ShardId};
 use shkv_proto::map::Map;
 use shkv_proto::message::{
-    Advance, Batch, BatchDone, BatchOp, Condition, Expiry, REVISION_JUMP_MAX, RefusalCode, Restore, RestoreDone,
-    RestoreState, RestoreStep, WriteDone,
+    AWAITED_MOMENT, Advance, Batch, BatchDone, BatchOp, Condition, Expiry, REVISION_JUMP_MAX, RefusalCode, Restore,
+    RestoreDone, RestoreState, RestoreStep, WriteDone,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -147,10 +148,17 @@ pub async fn close(
     if keyspace.is_complete {
         return Ok(keyspace);
     }
+    let is_awaited = states.iter().flatten().any(|state| state.moment == AWAITED_MOMENT);
+    if is_awaited && !client.inner().may_have_balancer() {
+        let text = "the cluster waits for its restore, which only a balancer can end; use the address of one";
+        return Err(Error::refused(RefusalCode::NotAllowed, text));
+    }
     if start_over && states.iter().any(Option::is_some) {
         // Rows of open shards were written by clients, and must not be deleted.
         let closed = keyspace.shards.iter().zip(&states).filter(|(_, state)| state.is_some()).map(|(shard, _)| *shard);
         start_over::run(client, &keyspace, &Vec::from_iter(closed), moment).await?;
+    } else if is_awaited {
+        Box::pin(awaited::take_over(client, &keyspace, moment)).await?;
     }
     keyspace.is_empty = states.iter().any(Option::is_none); // rows are written only after all shards are closed
     if let Err(error) = Box::pin(close_shards(client, &keyspace, &states, moment)).await {
@@ -227,7 +235,8 @@ fn check_moments(
     moment: &str,
     start_over: bool,
 ) -> Result<(), Error> {
-    let moments: BTreeSet<&str> = states.iter().flatten().map(|state| &state.moment[..]).collect();
+    let mut moments: BTreeSet<&str> = states.iter().flatten().map(|state| &state.moment[..]).collect();
+    moments.remove(AWAITED_MOMENT);
     if moments.iter().any(|other| *other != moment) && (keyspace.is_complete || !start_over) {
         return Err(interrupted(keyspace, &moments));
     }

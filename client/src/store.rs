@@ -7,7 +7,7 @@ use shkv_net::local::{LocalBalancer, Process};
 use shkv_net::write_ids::WriteTicket;
 use shkv_proto::KeyspaceId;
 use shkv_proto::map::Part;
-use shkv_proto::message::{Admin, AdminDone, AdminOptions, Failure, NewShard, RefusalCode};
+use shkv_proto::message::{Admin, AdminDone, AdminOptions, Failure, NewShard, RefusalCode, awaiting_restore};
 use shkv_proto::route::Routes;
 use shkv_proto::tail::AdminTail;
 use std::sync::Arc;
@@ -102,18 +102,27 @@ impl Store {
     /// Returns the id of a keyspace, or `None` if it does not exist. Reads the latest map before it returns `None`, because another
     /// balancer may have just created the keyspace.
     pub async fn find_keyspace(&self, name: &str, options: &RequestOptions) -> Result<Option<KeyspaceId>, Failure> {
-        let find_cached = || Ok(self.local.routes()?.map().keyspace(name).map(|keyspace| keyspace.id));
-        if let Some(found) = find_cached()? {
-            return Ok(Some(found));
+        if let Some(found) = self.local.routes()?.map().keyspace(name) {
+            return Ok(Some(found.id));
         }
         self.catch_up(options).await?;
-        find_cached()
+        self.find_unless_awaited(name)
+    }
+
+    /// Looks a keyspace up in the cached map. Never returns `None` while the cluster waits for its restore.
+    fn find_unless_awaited(&self, name: &str) -> Result<Option<KeyspaceId>, Failure> {
+        let awaits_restore = self.balancer().awaits_restore(); // before the map, which grows during the wait
+        match self.local.routes()?.map().keyspace(name) {
+            None if awaits_restore => Err(awaiting_restore()),
+            found => Ok(found.map(|keyspace| keyspace.id)),
+        }
     }
 
     /// Returns the id of a keyspace, or `None` if the caller may try to create it. That attempt also finds a keyspace
     /// that the cached map lacks, so the latest map is read only before a refusal.
     async fn find_before_creation(&self, name: &str, options: &RequestOptions) -> Result<Option<KeyspaceId>, Failure> {
         match options.caller.check_creation(name) {
+            Ok(()) if self.balancer().awaits_restore() => self.find_keyspace(name, options).await,
             Ok(()) => Ok(self.local.routes()?.map().keyspace(name).map(|keyspace| keyspace.id)),
             Err(refusal) => self.find_keyspace(name, options).await?.ok_or(refusal).map(Some),
         }

@@ -256,8 +256,8 @@ impl ReplicaView {
     /// [`Failure::WrongShard`]; [`Failure::Busy`] while rows are being copied to the shard.
     pub fn check_serves(&self, keyspace: KeyspaceId, epoch: Epoch) -> Result<(), Failure> {
         if self.is_filling.load(Ordering::Relaxed) {
-            let is_restored = self.view.read().state.restore.is_some();
-            return Err(if is_restored { machine::being_restored() } else { machine::not_serving_yet() });
+            let view = self.view.read();
+            return Err(view.state.restore.as_deref().map_or_else(machine::not_serving_yet, machine::being_restored));
         }
         if keyspace == self.keyspace() && !self.is_retired() { Ok(()) } else { Err(Failure::WrongShard { epoch }) }
     }

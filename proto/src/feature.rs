@@ -46,6 +46,8 @@ pub enum Feature {
     RepeatedExpiry,
     /// A patch can replace the expiry of its row.
     TimedPatches,
+    /// A new cluster can wait for its restore, with shards that start closed.
+    RestoreWait,
 }
 
 impl Feature {
@@ -59,9 +61,12 @@ impl Feature {
             Self::LateRetries | Self::EtcdValuesOnce | Self::UrgentTrims => 5,
             Self::Slots => 6,
             Self::ClockResets => 7,
-            Self::ReservedSnapshots | Self::Barriers | Self::LockQueues | Self::RepeatedExpiry | Self::TimedPatches => {
-                8
-            }
+            Self::ReservedSnapshots
+            | Self::Barriers
+            | Self::LockQueues
+            | Self::RepeatedExpiry
+            | Self::TimedPatches
+            | Self::RestoreWait => 8,
         }
     }
 

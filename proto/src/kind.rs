@@ -283,6 +283,8 @@ kinds! {
     EtcdRead = 101: Anyone(Admin), Read, Prompt;
     /// Like `EtcdRead`, for a query that may wait for changes.
     EtcdWatch = 102: Anyone(Admin), Read, Slow;
+    /// Ends the wait of a new cluster for its restore. Repeating it has no further effect.
+    EndRestoreWait = 103: Anyone(Admin), Query, Slow;
 }
 
 impl Kind {

@@ -88,6 +88,8 @@ pub struct BalancerConfig {
     pub shard_bytes: Option<u64>,
     /// Whether the default keyspace of a new cluster has automatic sharding.
     pub is_default_auto: bool,
+    /// Whether a new cluster refuses clients until a backup is restored into it.
+    pub awaits_restore: bool,
     /// Name of the node that the HTTP listener belongs to; `None` if it belongs to the balancer.
     pub http_node: Option<String>,
     /// `host:port` of the first per-node HTTP listener: this balancer opens one for each node. The other listeners use the following ports,
@@ -130,6 +132,7 @@ impl BalancerConfig {
             replace_after: REPLACE_AFTER,
             shard_bytes: None,
             is_default_auto: false,
+            awaits_restore: false,
             http_node: None,
             node_http: None,
             never_controls: false,
@@ -279,6 +282,7 @@ impl Balancer {
             replace_after: config.replace_after,
             shard_bytes: config.shard_bytes,
             is_default_auto: config.is_default_auto,
+            awaits_restore: config.awaits_restore,
             never_controls: config.never_controls,
             keyring: config.keyring,
             published,

@@ -134,7 +134,7 @@ async fn has_closed_shard(cluster: &Arc<Cluster>, state: &SystemState, keyspace:
 }
 
 /// Sends requests to the leaders of their shards concurrently, and returns the responses in any order.
-async fn send_all(
+pub(super) async fn send_all(
     cluster: &Arc<Cluster>,
     kind: Kind,
     heads: Vec<(ShardId, impl Serialize)>,

@@ -220,9 +220,9 @@ impl Executor {
                 else {
                     return;
                 };
-                let revision = state.first_revisions.of_shard(shard);
+                let start = state.start_of(shard);
                 self.spawn(StepKey::Shard(shard, node), async move {
-                    system::create_one(&cluster, node, &create, revision).await
+                    system::create_one(&cluster, node, &create, start).await
                 });
             }
             Step::Change(shard, leader, change) => {

@@ -7,7 +7,7 @@ use crate::reshards::Reshard;
 use crate::system_rows::{RestoreClaim, SystemState};
 use shkv_net::platform;
 use shkv_proto::map::KeyspaceInfo;
-use shkv_proto::message::{Failure, MOMENT_BYTES_MAX, RefusalCode};
+use shkv_proto::message::{Failure, MOMENT_BYTES_MAX, RefusalCode, awaiting_restore};
 use shkv_proto::{KeyspaceId, ShardId};
 use std::collections::BTreeMap;
 
@@ -42,6 +42,9 @@ impl Job {
     pub(super) fn check_start(self, state: &SystemState, keyspace: &KeyspaceInfo) -> Result<(), Failure> {
         if platform::has_fault(platform::FAULT_JOBS_OVERLAP) {
             return Ok(());
+        }
+        if self != Self::Restore && state.awaits_restore() {
+            return Err(awaiting_restore());
         }
         let name = &keyspace.name;
         let busy = |text| Err(Failure::Busy { retry_after_ms: RETRY_MS, text });

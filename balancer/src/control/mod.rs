@@ -21,6 +21,7 @@ mod pins;
 pub(crate) mod placement;
 pub(crate) mod plan;
 pub mod removal;
+pub(crate) mod restore_wait;
 pub(crate) mod retiring;
 mod saturation;
 pub(crate) mod swap;
@@ -331,9 +332,9 @@ fn create_new_keyspace(cluster: &Arc<Cluster>, before: &SystemState, after: &Sys
 fn create_replicas(cluster: &Arc<Cluster>, state: &SystemState, shard: &ShardInfo) {
     let creations =
         shard.voters().filter_map(|it| Some((it.node, crate::layout::creation(cluster.id, shard, it.node)?))).collect();
-    let revision = state.first_revisions.of_shard(shard.id);
+    let state = state.clone();
     let creator = cluster.clone();
-    let create = async move { drop(system::create_all(&creator, creations, revision).await) };
+    let create = async move { drop(system::create_all(&creator, creations, Some(&state)).await) };
     cluster.tasks.spawn(boxed(cluster.stop.clone().run_until_cancelled_owned(create)));
 }
 

@@ -20,7 +20,7 @@ use crate::health::Health;
 use crate::health::copies::LaggingCopy;
 use crate::health::links::LinkFaults;
 use shkv_proto::map::{KeyspaceInfo, Map, ShardInfo};
-use shkv_proto::message::{NodeHealth, Problem, Quota, StatusDone, StatusNotices};
+use shkv_proto::message::{AWAITED_MOMENT, NodeHealth, Problem, Quota, StatusDone, StatusNotices};
 use shkv_proto::{KeyspaceId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
@@ -91,6 +91,7 @@ pub struct Evidence<'a> {
     starvations: Vec<String>,
     clients: ClientEvidence,
     shard_clock_lead_ms: u64,
+    awaits_restore: bool,
 }
 
 impl<'a> Evidence<'a> {
@@ -114,7 +115,13 @@ impl<'a> Evidence<'a> {
             starvations: vec![],
             clients: ClientEvidence::default(),
             shard_clock_lead_ms: 0,
+            awaits_restore: false,
         }
+    }
+
+    /// Adds whether the cluster waits for its restore.
+    pub(crate) fn with_restore_wait(self, awaits_restore: bool) -> Self {
+        Self { awaits_restore, ..self }
     }
 
     /// Adds what a balancer has learned from its heartbeats.
@@ -258,7 +265,9 @@ fn closed_keyspaces(evidence: &Evidence<'_>) -> Vec<String> {
         let advice = "if `shkv restore` or `shkv import` was interrupted, start it again";
         Some(format!("keyspace {name} is closed until the copy of {moment} is complete: {advice}"))
     };
-    evidence.notices.restores.iter().filter_map(describe).collect()
+    let wait = "the cluster waits for its restore, and refuses clients until then: run `shkv restore DIR`";
+    let started = evidence.notices.restores.iter().filter(|(_, moment)| moment != AWAITED_MOMENT);
+    evidence.awaits_restore.then(|| wait.to_owned()).into_iter().chain(started.filter_map(describe)).collect()
 }
 
 fn stalled_reshards(evidence: &Evidence<'_>) -> Vec<String> {

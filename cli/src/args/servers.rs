@@ -133,6 +133,9 @@ pub struct Layout {
     /// Replicas of each shard [default: 3]; fewer while there are fewer nodes
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=9))]
     pub replicas: Option<u32>,
+    /// Refuse clients, with an error that they retry, until `shkv restore` has restored a backup
+    #[arg(long)]
+    pub await_restore: bool,
 }
 
 /// When a balancer replaces nodes and splits shards, and how much memory it has.

@@ -90,10 +90,12 @@ pub async fn run(global: &Global, args: Restore) -> Result<Outcome, CliError> {
         for (backup, keyspace) in closed.iter().filter(|(_, keyspace)| !keyspace.is_complete) {
             bytes += restore_keyspace(&client, &reader, backup, keyspace, &bar).await?;
         }
-        for step in [RestoreStep::Complete, RestoreStep::Open] {
-            for (_, keyspace) in &closed {
-                keyspace.step(&client, &restore_point.time, step).await?;
-            }
+        for (_, keyspace) in &closed {
+            keyspace.step(&client, &restore_point.time, RestoreStep::Complete).await?;
+        }
+        client.end_restore_wait().await?; // while the same command can still continue
+        for (_, keyspace) in &closed {
+            keyspace.step(&client, &restore_point.time, RestoreStep::Open).await?;
         }
         Ok::<(), CliError>(())
     };

@@ -61,6 +61,7 @@ pub async fn run(global: &Global, args: args::Balancer) -> Result<Outcome, CliEr
         expect: known.max(expect as usize),
         replace_after: args.healing.replace_after(args.spawn == Provision::None),
         shard_bytes: args.healing.shard_bytes,
+        awaits_restore: args.layout.await_restore,
         is_default_auto: is_default_auto(
             &args.layout,
             args.redis.as_deref().or(args.discovery.redis_cluster.as_deref()),

@@ -65,6 +65,7 @@ pub async fn run(global: &Global, args: args::Serve) -> Result<Outcome, CliError
         }),
         replace_after: args.healing.replace_after(settings.causal.is_none()), // a member of the causal store is replaced sooner
         shard_bytes: args.healing.shard_bytes,
+        awaits_restore: args.layout.await_restore,
         is_default_auto: is_default_auto(
             &args.layout,
             args.redis.as_deref().or(args.discovery.redis_cluster.as_deref()),

@@ -88,6 +88,7 @@ pub async fn run(global: &Global, args: Up) -> Result<Outcome, CliError> {
         bootstrap: Some(bootstrap(&args.layout, args.redis.as_deref().or(args.discovery.redis_cluster.as_deref()))),
         replace_after: args.healing.replace_after(false),
         shard_bytes: args.healing.shard_bytes,
+        awaits_restore: args.layout.await_restore,
         is_default_auto: is_default_auto(
             &args.layout,
             args.redis.as_deref().or(args.discovery.redis_cluster.as_deref()),

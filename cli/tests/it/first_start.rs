@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test starts threads, and panics on errors")]
 
 use crate::binaries::binary;
+use crate::external_tools::ToolProcess;
 use shkv_tests::{Server, connect, free_addr, wait_for_blocking};
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -74,6 +75,21 @@ async fn member_that_lists_others_creates_no_cluster_alone() {
     let _servers = [a.spawn(&flags), b.spawn(&flags)].map(|thread| thread.join().unwrap());
     let map = connect(&[a.addr]).await.status().await.unwrap().map.unwrap();
     assert!(map.shards.iter().all(|shard| shard.founders == 2), "{map:?}");
+}
+
+#[test]
+#[ignore = "step processes: takes long"]
+fn members_that_disagree_on_the_restore_create_no_cluster() {
+    let folder = tempfile::tempdir().unwrap();
+    let [a, b] = ["a", "b"].map(|name| Member::new(folder.path(), name));
+    let flags = format!("--bootstrap-all --join {},{}", a.addr, b.addr);
+    let start = |member: &Member, more: &str| {
+        let mut command = std::process::Command::new(binary());
+        command.args(format!("{} {flags} {more}", member.line).split_whitespace());
+        command
+    };
+    let (_second, _) = ToolProcess::start(&mut start(&b, "--await-restore"), "the node is listening");
+    let (_creator, _) = ToolProcess::start(&mut start(&a, ""), "has --await-restore; give it to all");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -234,7 +234,9 @@ fn production_page_leads_through_its_drill() {
         let text = text.replace(" && chown -R shkv", " && test -d").replace(" -o shkv", "");
         format!("set -e; cd {}\n{text}", folder.path().display())
     };
-    let [secrets, options, check, backup, monitoring, kill, drill] = &blocks(PRODUCTION, "")[..] else { panic!() };
+    let [secrets, options, check, backup, monitoring, kill, drill, loss] = &blocks(PRODUCTION, "")[..] else {
+        panic!()
+    };
     let run = |machine, text: &str| machines.run(machine, &adapt(text)).unwrap_or_else(|it| panic!("{text}\n{it}"));
     let serve = adapt(start_of("shkv.service").trim_matches(['(', ')']));
     let start = |machine| {
@@ -257,6 +259,7 @@ fn production_page_leads_through_its_drill() {
     members.remove(1).kill();
     members.push(machines.serve(1, &serve));
     assert_eq!(run(0, &format!("{shell}\n{drill}")).matches("passed").count(), 2);
+    assert!(run(0, &format!("{shell}\n{}", loss.replace("/var/tmp/", "./"))).contains("\npassed\n"));
 }
 
 #[test]

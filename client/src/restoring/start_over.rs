@@ -47,7 +47,7 @@ pub(super) async fn run(
 }
 
 /// Sets the moment of a closed shard that is still at `revision`.
-async fn replace(
+pub(super) async fn replace(
     client: &Client,
     keyspace: &ClosedKeyspace,
     shard: ShardId,
@@ -61,7 +61,7 @@ async fn replace(
 }
 
 /// The first key of a range, and its exclusive end if it has one.
-type KeyRange = (Vec<u8>, Option<&'static [u8]>);
+pub(super) type KeyRange = (Vec<u8>, Option<&'static [u8]>);
 
 /// Deletes the rows of a range in a shard.
 async fn delete_rows(
@@ -103,7 +103,7 @@ async fn empty_revision(client: &Client, keyspace: &ClosedKeyspace, shard: Shard
     Ok(None)
 }
 
-async fn scan_keys(
+pub(super) async fn scan_keys(
     client: &Client,
     keyspace: &ClosedKeyspace,
     shard: ShardId,

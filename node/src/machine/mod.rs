@@ -218,8 +218,10 @@ pub fn apply(
             _ if step.view.state.reshard_target.is_some() && !kind.allowed_before_open() => {
                 Ok(Err(not_serving_yet().into()))
             }
-            _ if step.view.state.restore.is_some() && !kind.allowed_during_restore() => {
-                Ok(Err(being_restored().into()))
+            _ if let Some(restore) = &step.view.state.restore
+                && !kind.allowed_during_restore() =>
+            {
+                Ok(Err(being_restored(restore).into()))
             }
             _ if step.view.state.etcd.is_some() && !kind.allowed_for_etcd() => Ok(Err(only_for_etcd().into())),
             _ if kind.is_fenced()

@@ -2,7 +2,9 @@
 
 use super::{Answer, AppliedWrite, BadEntry, Done, Failure};
 use shkv_proto::codec;
-use shkv_proto::message::{RefusalCode, Restore, RestoreDone, RestoreState, RestoreStep};
+use shkv_proto::message::{
+    AWAITED_MOMENT, RefusalCode, Restore, RestoreDone, RestoreState, RestoreStep, awaiting_restore,
+};
 
 /// Retry delay in milliseconds for requests to a shard that is being restored.
 const RETRY_MS: u32 = 500;
@@ -11,7 +13,10 @@ const LOCKED_RETRY_MS: u32 = 5;
 
 /// Returns the error for requests to a shard that is being restored.
 #[must_use]
-pub fn being_restored() -> Failure {
+pub fn being_restored(restore: &RestoreState) -> Failure {
+    if restore.moment == AWAITED_MOMENT {
+        return awaiting_restore();
+    }
     let text = "a backup is being restored into the keyspace; if `shkv restore` was interrupted, run it again, as for `shkv import`";
     Failure::Busy { retry_after_ms: RETRY_MS, text: text.into() }
 }

@@ -52,8 +52,10 @@ pub async fn fetch(
     deadline: Instant,
 ) -> Result<SourcePage, Failure> {
     let replica_view = shared.replica_view(shard).ok_or_else(|| Failure::WrongShard { epoch: shared.epoch() })?;
-    if !request.close && replica_view.view.read().state.restore.is_some() {
-        return Err(machine::being_restored());
+    if !request.close
+        && let Some(restore) = &replica_view.view.read().state.restore
+    {
+        return Err(machine::being_restored(restore));
     }
     if replica_view.view.read().state.etcd.is_some() {
         return Err(machine::only_for_etcd());
@@ -170,7 +172,7 @@ async fn cancel_restore(shared: &Shared, replica_view: &ReplicaView, deadline: I
     let Some(restore) = replica_view.view.read().state.restore.clone() else { return Ok(()) };
     #[cfg(debug_assertions)]
     if planted(Bug::ClosedSourceAwaited) {
-        return Err(machine::being_restored());
+        return Err(machine::being_restored(&restore));
     }
     let open = Restore { keyspace: replica_view.keyspace(), moment: restore.moment, step: RestoreStep::Open };
     let head = codec::encode(&open).map_err(|error| Failure::malformed(&error))?.into();

@@ -60,8 +60,8 @@ pub enum Job {
         /// The owner that is notified.
         owner: usize,
     },
-    /// Creates a replica. Returns `None` if that replica was deleted from this node before.
-    Create(ShardId, Box<ReplicaMeta>, Reply<Option<FlushedRows>>),
+    /// Creates a replica with an encoded state. Returns `None` if that replica was deleted from this node before.
+    Create(ShardId, Box<ReplicaMeta>, Vec<u8>, Reply<Option<FlushedRows>>),
     /// Deletes a replica.
     Delete(ShardId, ReplicaId, Reply<()>),
     /// Starts to receive a snapshot. The number identifies the stream.
@@ -349,7 +349,7 @@ impl FlusherThread {
                 drop(reservations);
                 self.complete_flush(&tables, owner).await
             }
-            Job::Create(shard, meta, reply_to) => reply(reply_to, self.create(shard, &meta)),
+            Job::Create(shard, meta, state, reply_to) => reply(reply_to, self.create(shard, &meta, &state)),
             Job::Delete(shard, replica, reply_to) => {
                 self.staging.remove(&shard.0);
                 self.flushed.remove(&shard.0); // the log may release its entries
@@ -437,8 +437,8 @@ impl FlusherThread {
         }
     }
 
-    fn create(&mut self, shard: ShardId, meta: &ReplicaMeta) -> Result<Option<FlushedRows>, StoreError> {
-        if !self.store.create_replica(shard, meta)? {
+    fn create(&mut self, shard: ShardId, meta: &ReplicaMeta, state: &[u8]) -> Result<Option<FlushedRows>, StoreError> {
+        if !self.store.create_replica_with(shard, meta, state)? {
             return Ok(None);
         }
         self.flushed.insert(shard.0, 0);

@@ -21,11 +21,11 @@ use crate::testing::faults;
 use shkv_net::distance::PeerTime;
 use shkv_net::member::{self, Member};
 use shkv_net::task::boxed;
-use shkv_proto::codec;
 use shkv_proto::feature::{FLOOR, is_behind};
 use shkv_proto::message::{
-    ChangeReplicas, CreateReplica, Failure, FirstRevision, Heartbeat, Hello, NodeKeyspaces, NodeNotice, NodeStatus,
-    NodeStorage, REVISION_JUMP_MAX, RefusalCode, RemoveReplica, Role, SnapshotHead, TransferLeader,
+    AWAITED_MOMENT, ChangeReplicas, CreateReplica, Failure, Heartbeat, Hello, NodeKeyspaces, NodeNotice, NodeStatus,
+    NodeStorage, REVISION_JUMP_MAX, RefusalCode, RemoveReplica, RestoreState, Role, ShardStart, SnapshotHead,
+    TransferLeader,
 };
 use shkv_proto::tail::{HeartbeatDoneTail, HeartbeatTail};
 use shkv_proto::{Frame, ReplicaId, ShardId};
@@ -153,28 +153,35 @@ fn report_keyspaces(shared: &Shared, status: &NodeStatus) -> NodeKeyspaces {
 /// Handles a [`CreateReplica`]. Idempotent.
 pub fn create(shared: Arc<Shared>, frame: &Frame, reply: Reply) {
     let Some((create, reply)) = head_of::<CreateReplica>(frame, reply) else { return };
-    match first_revision(&frame.tail) {
-        Ok(revision) => {
-            drop(tokio::spawn(boxed(async move { reply.result(create_replica(&shared, create, revision).await) })));
+    match shard_start(&frame.tail) {
+        Ok(start) => {
+            drop(tokio::spawn(boxed(async move { reply.result(create_replica(&shared, create, start).await) })));
         }
         Err(failure) => reply.failed(&failure),
     }
 }
 
 /// Decodes the tail of a [`CreateReplica`].
-fn first_revision(tail: &[u8]) -> Result<u64, Failure> {
-    if tail.is_empty() {
-        return Ok(0);
-    }
-    let FirstRevision { revision } = codec::decode(tail).map_err(|error| Failure::malformed(&error))?;
+fn shard_start(tail: &[u8]) -> Result<ShardStart, Failure> {
+    let start @ ShardStart { revision, .. } = ShardStart::decode(tail).map_err(|error| Failure::malformed(&error))?;
     if revision > REVISION_JUMP_MAX {
         let text = format!("the first revision is {revision}; the limit is {REVISION_JUMP_MAX}");
         return Err(Failure::refusal(RefusalCode::Malformed, text));
     }
-    Ok(revision)
+    Ok(start)
 }
 
-async fn create_replica(shared: &Arc<Shared>, create: CreateReplica, revision: u64) -> Result<(), Failure> {
+/// Returns the stored form of a shard's state before its first log entry.
+fn first_state(start: ShardStart) -> Result<Vec<u8>, Failure> {
+    if !start.is_closed {
+        return Ok(vec![]);
+    }
+    let mut state = ShardState::default();
+    state.restore = Some(Box::new(RestoreState { moment: AWAITED_MOMENT.into(), is_complete: false }));
+    state.encode().map_err(|error| Failure::malformed(&error))
+}
+
+async fn create_replica(shared: &Arc<Shared>, create: CreateReplica, start: ShardStart) -> Result<(), Failure> {
     let conflict = |text: String| Err(Failure::refusal(RefusalCode::Conflict, text));
     let (shard, replica) = (create.shard, create.replica);
     let me = shared.identity.id();
@@ -210,10 +217,11 @@ async fn create_replica(shared: &Arc<Shared>, create: CreateReplica, revision: u
     // missing log.
     reset_log(shared, shard).await?;
     let (keyspace, part, replica_nodes) = (create.keyspace, create.part, create.replica_nodes);
-    let meta = ReplicaMeta { replica, keyspace, part, replica_nodes, state, revision };
+    let meta = ReplicaMeta { replica, keyspace, part, replica_nodes, state, revision: start.revision };
     let stored = Box::new(meta.clone());
-    let base =
-        shared.flusher.request(|answer| Job::Create(shard, stored, answer)).await.map_err(|error| busy(&error))?;
+    let shard_state = first_state(start)?;
+    let job = |answer| Job::Create(shard, stored, shard_state, answer);
+    let base = shared.flusher.request(job).await.map_err(|error| busy(&error))?;
     let Some(base) = base else {
         return conflict(format!(
             "replica {replica} of shard {shard} was removed from this node before; a replica that comes back needs a new id"

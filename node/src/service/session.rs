@@ -527,6 +527,7 @@ impl Connection {
             | Kind::SetQuota
             | Kind::RecordBackup
             | Kind::ClaimKeyspace
+            | Kind::EndRestoreWait
             | Kind::Raft
             | Kind::AppendEntries
             | Kind::Unknown

@@ -65,12 +65,12 @@ async fn probe(
     if replica_view.is_retired() {
         return Err(Failure::aborted("it was replaced or dropped"));
     }
-    let (is_restored, clock_ms) = {
+    let (closed, clock_ms) = {
         let state = &replica_view.view.read().state;
-        (state.restore.is_some(), state.clock_ms)
+        (state.restore.as_deref().map(machine::being_restored), state.clock_ms)
     };
     if !replica_view.expires_rows() {
-        return Err(if is_restored { machine::being_restored() } else { machine::not_serving_yet() });
+        return Err(closed.unwrap_or_else(machine::not_serving_yet));
     }
     if advances_clock && clock_ms > 0 {
         let (waiter, applied) = waiter(shared, deadline);

@@ -46,6 +46,9 @@ pub trait LocalBalancer: std::fmt::Debug + Send + Sync {
     /// Returns the cluster's feature level as last read.
     fn level(&self) -> u32;
 
+    /// Returns whether the cluster waits for its restore, as last read. A missing keyspace may then be in the backup.
+    fn awaits_restore(&self) -> bool;
+
     /// Routes a request for rows like one from a socket, with retries. Calls `on_response` exactly once, now or from another task, unless
     /// the process stops.
     fn send(&self, request: LocalRequest, on_response: OnResponse);

@@ -94,6 +94,17 @@ pub struct Advance {
 
 /// Maximum length of [`Restore::moment`].
 pub const MOMENT_BYTES_MAX: usize = 256;
+/// The [`RestoreState::moment`] of a shard that has started closed, until a restore replaces it.
+pub const AWAITED_MOMENT: &str = "(awaited)";
+
+/// The tail of a balancer's response to [`crate::Kind::Map`] while its cluster waits for its restore.
+pub const AWAITS_RESTORE_TAIL: &[u8] = &[1];
+
+/// Returns the error for clients of a cluster that waits for its restore.
+#[must_use]
+pub fn awaiting_restore() -> super::Failure {
+    super::Failure::Busy { retry_after_ms: 500, text: "the cluster waits for its restore: run `shkv restore`".into() }
+}
 
 /// Head of [`crate::Kind::ClaimKeyspace`], sent to a balancer.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -1,6 +1,7 @@
 //! Cluster management: the map, heartbeats, replicas, joining, admin commands, and status.
 
 use super::NodeLoad;
+use crate::codec::{self, CodecError};
 use crate::ids::{ClusterId, Epoch, KeyspaceId, NodeId, ReplicaId, ShardId};
 use crate::map::{Map, Part};
 use crate::partition::Separator;
@@ -86,6 +87,42 @@ pub struct CreateReplica {
 pub struct FirstRevision {
     /// Revision of the shard before its first log entry; 0 without this tail.
     pub revision: u64,
+}
+
+/// The whole tail of [`crate::Kind::CreateReplica`]: the state of a shard before its first log entry.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub struct ShardStart {
+    /// As in [`FirstRevision`].
+    pub revision: u64,
+    /// Whether it is closed, with [`AWAITED_MOMENT`](super::AWAITED_MOMENT).
+    pub is_closed: bool,
+}
+
+impl ShardStart {
+    /// Encodes it without the default parts at its end, which earlier releases refuse.
+    ///
+    /// # Errors
+    /// [`CodecError`].
+    pub fn encode(self) -> Result<Vec<u8>, CodecError> {
+        let first = FirstRevision { revision: self.revision };
+        match self {
+            Self { is_closed: true, .. } => codec::encode(&(first, true)),
+            Self { revision: 0, .. } => Ok(vec![]),
+            Self { .. } => codec::encode(&first),
+        }
+    }
+
+    /// Decodes a tail.
+    ///
+    /// # Errors
+    /// [`CodecError`].
+    pub fn decode(tail: &[u8]) -> Result<Self, CodecError> {
+        if tail.is_empty() {
+            return Ok(Self::default());
+        }
+        let (FirstRevision { revision }, used) = codec::decode_prefix(tail)?;
+        Ok(Self { revision, is_closed: used < tail.len() && codec::decode(&tail[used..])? })
+    }
 }
 
 /// Head of [`crate::Kind::TransferLeader`].

@@ -462,4 +462,9 @@ fn partition_rule_and_separators_encode_as_documented() {
 fn revisions_in_tails_encode_as_documented() {
     assert_eq!(codec::encode(&shkv_proto::message::Renumber { revision: 300 }).unwrap(), [251, 44, 1]);
     assert_eq!(codec::encode(&shkv_proto::message::FirstRevision { revision: 300 }).unwrap(), [251, 44, 1]);
+    for (revision, is_closed, bytes) in [(0, false, &[][..]), (300, false, &[251, 44, 1]), (0, true, &[0, 1])] {
+        let start = shkv_proto::message::ShardStart { revision, is_closed };
+        assert_eq!(start.encode().unwrap(), bytes);
+        assert_eq!(shkv_proto::message::ShardStart::decode(bytes).unwrap(), start);
+    }
 }

@@ -477,6 +477,14 @@ impl Store {
     /// # Errors
     /// [`StoreError`].
     pub fn create_replica(&self, shard: ShardId, meta: &ReplicaMeta) -> Result<bool, StoreError> {
+        self.create_replica_with(shard, meta, &[])
+    }
+
+    /// Like [`Store::create_replica`], with an encoded state; an empty one is the default.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub fn create_replica_with(&self, shard: ShardId, meta: &ReplicaMeta, state: &[u8]) -> Result<bool, StoreError> {
         let empty = ShardSize { rows: 0, bytes: Some(0) };
         let is_created = self.write(|txn| {
             let deleted = {
@@ -489,6 +497,9 @@ impl Store {
             txn.table::<true>(&rows_name(shard))?;
             sizes::put(txn, shard, meta.state.index, empty)?;
             put_meta(txn, shard, meta)?;
+            if !state.is_empty() {
+                put_shard_state(txn, shard, state)?;
+            }
             Ok(true)
         })?;
         if is_created {
