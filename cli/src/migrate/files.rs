@@ -6,14 +6,13 @@ use super::command::{Command, Failure, Result, quoted};
 use super::link::Location;
 use super::read::{self, expiries};
 use super::server::{Scan, Server};
-use crate::load::sources::redis::is_rdb;
 use crate::load::sources::resp::RedisEndpoint;
 use flate2::read::MultiGzDecoder;
 use rand::RngExt;
 use shkv_proto::message::NEVER;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufRead, BufReader, Read};
-use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{self, Child, Stdio};
@@ -25,11 +24,11 @@ const SUPERVISOR: &str = r#"exec 3<&0
 { read -r _ <&3; kill -9 "$server"; } >/dev/null &
 wait "$server"; kill "$!"; rm -rf "$0""#;
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
-/// The last byte of an RDB file before its checksum.
-const RDB_END: u8 = 0xff;
 /// The name of an AOF's directory, inside the server's directory.
 const AOF_FOLDER: &str = "appendonlydir";
 const MANIFEST_END: &str = ".manifest";
+/// What a server logs for a command of an AOF that fails. It starts nevertheless.
+const FAILED_COMMAND: &str = "== CRITICAL ==";
 
 /// The data of one server.
 #[derive(PartialEq)]
@@ -46,87 +45,103 @@ impl Input {
         path
     }
 
+    fn is_aof(&self) -> bool {
+        matches!(self, Self::Manifest(_)) || name_of(self.path()).contains(".aof")
+    }
+
     /// Returns the inputs in a file or a directory.
     fn find(path: &Path, warn: &dyn Fn(&str)) -> io::Result<Vec<Self>> {
         let path = &path.canonicalize()?;
-        if path.is_dir() {
-            return Self::find_in(path, warn);
-        }
-        let name = name_of(path);
-        if name.ends_with(MANIFEST_END) {
-            return Ok(vec![Self::Manifest(path.clone())]);
-        }
-        let is_part =
-            [".base.rdb", ".base.aof", ".incr.aof"].iter().any(|end| name.trim_end_matches(".gz").ends_with(end));
-        if is_part {
-            let manifest =
-                path.with_file_name(name.rsplitn(4, '.').last().unwrap_or_default().to_owned() + MANIFEST_END);
-            if manifest.is_file() {
-                warn(&format!("{name} is a part of an AOF, so all files of {} are read", name_of(&manifest)));
-                return Ok(vec![Self::Manifest(manifest)]);
-            } else if name.contains(".incr.") {
-                return Err(io::Error::other("it has only the last commands of an AOF; give the whole directory"));
-            }
-            warn(&format!("{name} is only the start of an AOF; for the later writes, give the whole directory"));
-        }
-        Ok(vec![Self::File(path.clone())])
+        if path.is_dir() { Self::find_in(path, warn) } else { Ok(vec![Self::of_file(path)?]) }
     }
 
+    /// Returns the input that a file belongs to. For a part of an AOF, that is its manifest.
+    fn of_file(path: &Path) -> io::Result<Self> {
+        let name = name_of(path);
+        if name.ends_with(MANIFEST_END) {
+            return Ok(Self::Manifest(path.to_owned()));
+        }
+        if !is_part_of_aof(&name) {
+            return Ok(Self::File(path.to_owned()));
+        }
+        let manifest = path.with_file_name(name.rsplitn(4, '.').last().unwrap_or_default().to_owned() + MANIFEST_END);
+        if !manifest.is_file() {
+            return Err(io::Error::other(format!("{name} is only a part of an AOF, whose manifest is missing")));
+        }
+        Ok(Self::Manifest(manifest))
+    }
+
+    /// Returns the inputs in a directory and its subdirectories. Fails if they may be alternatives: only the settings
+    /// of their server decide which is current.
     fn find_in(folder: &Path, warn: &dyn Fn(&str)) -> io::Result<Vec<Self>> {
-        if folder.join(AOF_FOLDER).is_dir() {
-            warn(&format!("the AOF in {} is read, and no file beside it", folder.join(AOF_FOLDER).display()));
-            return Self::find_in(&folder.join(AOF_FOLDER), warn);
+        let mut inputs = Vec::new();
+        for entry in entries_of(folder)? {
+            for path in if entry.is_dir() { entries_of(&entry)? } else { vec![entry] } {
+                if may_have_data(&path) {
+                    inputs.push(Self::of_file(&path)?);
+                } else {
+                    warn(&format!("{} is not read", path.display()));
+                }
+            }
         }
-        let mut paths = fs::read_dir(folder)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
-        paths.sort();
-        let has_data = |path: &&PathBuf| {
-            [".rdb", ".aof", MANIFEST_END].iter().any(|end| name_of(path).trim_end_matches(".gz").ends_with(end))
-        };
-        let (with_data, others): (Vec<_>, Vec<_>) = paths.iter().partition(has_data);
-        if with_data.is_empty() {
-            return Err(io::Error::other("it has no file that ends with .rdb or .aof, or with these and .gz"));
+        let first = inputs.first().ok_or_else(|| io::Error::other("it has no RDB file and no AOF"))?;
+        let is_alike =
+            |other: &Self| other.is_aof() == first.is_aof() && other.path().parent() == first.path().parent();
+        if let Some(other) = inputs.iter().find(|other| !is_alike(other)) {
+            return Err(io::Error::other(format!(
+                "it has both {} and {}, and either may be outdated; name what the server loads: its AOF with \
+                 `appendonly yes`, otherwise its RDB file",
+                first.path().display(),
+                other.path().display()
+            )));
         }
-        others.iter().for_each(|path| warn(&format!("{} is not read", path.display())));
-        let has_manifest = with_data.iter().any(|path| name_of(path).ends_with(MANIFEST_END));
-        let warn_unless_whole = if has_manifest { &|_: &str| () } else { warn };
-        let found = with_data.into_iter().map(|path| Self::find(path, warn_unless_whole));
-        Ok(found.collect::<io::Result<Vec<_>>>()?.into_iter().flatten().collect())
+        Ok(inputs)
     }
 
     /// Copies it into the directory of a server, and returns the options with which that loads it.
     fn copy_to(&self, folder: &Path) -> io::Result<Vec<String>> {
         let options = match self {
             Self::File(path) => {
-                let copy = folder.join("data");
-                let bytes = io::copy(&mut open(path)?, &mut File::create(&copy)?)?;
-                let mut end = [0; 9];
-                File::open(&copy)?.read_exact_at(&mut end, bytes.saturating_sub(9))?;
-                // An AOF can start with an RDB file, but ends with a command. Loaded as an AOF, either is complete.
-                let is_rdb = end[0] == RDB_END && !end.ends_with(b"\r\n") && is_rdb(&head_of(path)?);
-                if is_rdb {
-                    vec!["--dbfilename", "data"]
-                } else {
-                    vec!["--appendonly", "yes", "--appendfilename", "data"]
+                // A server takes an empty file for an AOF without commands.
+                if io::copy(&mut open(path)?, &mut File::create(folder.join("data"))?)? == 0 {
+                    return Err(io::Error::other("it is empty"));
                 }
+                vec!["--appendfilename", "data"]
             }
             Self::Manifest(path) => {
                 let name = path.file_stem().and_then(|name| name.to_str()).unwrap_or_default();
+                let listed = fs::read_to_string(path)?;
                 fs::create_dir(folder.join(AOF_FOLDER))?;
-                for entry in fs::read_dir(path.with_file_name("."))? {
-                    let part = entry?.path();
-                    if name_of(&part).starts_with(name) {
-                        io::copy(
-                            &mut File::open(&part)?,
-                            &mut File::create(folder.join(AOF_FOLDER).join(name_of(&part)))?,
-                        )?;
+                for part in entries_of(&path.with_file_name("."))?.iter().filter(|it| name_of(it).starts_with(name)) {
+                    let part_name = name_of(part);
+                    if is_part_of_aof(&part_name) && !listed.contains(&part_name) {
+                        return Err(io::Error::other(format!("it does not list {part_name}, and may be outdated")));
                     }
+                    io::copy(&mut File::open(part)?, &mut File::create(folder.join(AOF_FOLDER).join(part_name))?)?;
                 }
                 // A server before Redis 7 refuses the last option, instead of starting empty.
-                vec!["--appendonly", "yes", "--appendfilename", name, "--appenddirname", AOF_FOLDER]
+                vec!["--appendfilename", name, "--appenddirname", AOF_FOLDER]
             }
         };
         Ok(options.into_iter().map(String::from).collect())
     }
+}
+
+fn entries_of(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut paths = fs::read_dir(folder)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    paths.sort();
+    Ok(paths)
+}
+
+fn is_part_of_aof(name: &str) -> bool {
+    [".base.rdb", ".base.aof", ".incr.aof"].iter().any(|end| name.trim_end_matches(".gz").ends_with(end))
+}
+
+/// Returns `false` only for what is certain to have no keys: a socket, or a text such as a log or a configuration.
+fn may_have_data(path: &Path) -> bool {
+    let is_text = |head: Vec<u8>| head.is_ascii() && !head.starts_with(b"*") && !head.starts_with(b"#TS");
+    let has_name_of_data = [".rdb", ".aof", MANIFEST_END].iter().any(|part| name_of(path).contains(part));
+    has_name_of_data || path.is_dir() || (path.is_file() && !head_of(path).is_ok_and(is_text))
 }
 
 fn name_of(path: &Path) -> String {
@@ -163,7 +178,7 @@ impl FileServer {
                 inputs.extend((!inputs.contains(&input)).then_some(input));
             }
         }
-        let load = |input: &Input| Self::load(input, warn).map_err(|error| unreadable(input.path(), error));
+        let load = |input: &Input| Self::load(input).map_err(|error| unreadable(input.path(), error));
         let mut first = load(&inputs[0])?;
         for input in &inputs[1..] {
             let next = load(input)?;
@@ -174,13 +189,7 @@ impl FileServer {
         Ok(first)
     }
 
-    fn load(input: &Input, warn: &dyn Fn(&str)) -> io::Result<Self> {
-        let is_aof = |head: &[u8]| matches!(head, [b'*', b'1'..=b'9', ..] | [b'#', b'T', b'S', ..]);
-        if let Input::File(path) = input
-            && !head_of(path).map(|head| is_rdb(&head) || is_aof(&head))?
-        {
-            return Err(io::Error::other("it is not an RDB file or an AOF"));
-        }
+    fn load(input: &Input) -> io::Result<Self> {
         let paths = std::env::var_os("PATH").unwrap_or_default();
         let find = |name| std::env::split_paths(&paths).map(|folder| folder.join(name)).find(|path| path.is_file());
         let missing = Err(io::Error::other("install valkey-server or redis-server, which reads such files for shkv"));
@@ -188,15 +197,17 @@ impl FileServer {
         PROGRAMS
             .into_iter()
             .filter_map(find)
-            .fold(missing, |started, program| started.or_else(|_| Self::run(&program, input, warn)))
+            .fold(missing, |started, program| started.or_else(|_| Self::run(&program, input)))
     }
 
-    fn run(program: &Path, input: &Input, warn: &dyn Fn(&str)) -> io::Result<Self> {
+    fn run(program: &Path, input: &Input) -> io::Result<Self> {
         let folder = std::path::absolute(std::env::temp_dir())?.join(format!("shkv-{:x}", rand::rng().random::<u64>()));
         let socket = folder.join("socket");
         let mut command = process::Command::new("/bin/sh");
         command.args(["-c", SUPERVISOR]).args([&folder, program]).arg("--dir").arg(&folder);
         command.args(["--port", "0", "--save", "", "--auto-aof-rewrite-percentage", "0"]);
+        // An AOF can start with an RDB file, so this loads both kinds, and fails unless it reaches the end of the file.
+        command.args(["--appendonly", "yes", "--appendfsync", "no", "--aof-load-truncated", "no"]);
         command.args(["--databases", "1024", "--unixsocket"]).arg(&socket);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).process_group(0);
         DirBuilder::new().mode(0o700).create(&folder)?;
@@ -210,8 +221,9 @@ impl FileServer {
         let mut errors = Vec::new();
         for line in BufReader::new(server.supervisor.stdout.as_mut().expect("it is piped")).split(b'\n') {
             let line = String::from_utf8_lossy(&line?).into_owned();
-            if line.contains("loaded anyway") {
-                warn(&format!("the AOF {} is cut short; its complete commands are read", server.id));
+            if let Some((_, error)) = line.split_once(FAILED_COMMAND) {
+                errors = vec![error.trim().to_owned()];
+                break;
             } else if line.to_lowercase().contains("ready to accept connections") {
                 return Ok(server);
             }
