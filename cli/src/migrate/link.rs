@@ -2,7 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "keeps each connection alive from a thread")]
 
-use super::command::{Command, Failure, Result};
+use super::command::{Command, Failure, Result, well_formed};
 use crate::load::sources::redis::libraries_of;
 use crate::load::sources::resp::{Address, RedisEndpoint, RespConnection};
 use crate::load::sources::resp_value::{Info, Value};
@@ -131,6 +131,49 @@ impl Link {
             self.database = database;
         }
         Ok(())
+    }
+
+    /// Returns the number of databases that can be selected. Fails if the user may not find that out.
+    pub fn database_count(&mut self) -> Result<u32> {
+        let mut exists = |database: u32| -> Result<bool> {
+            let reply = self.call(&Command::new("SELECT").number(database).expecting(&["ERR"]))?;
+            if !reply.is_error("") {
+                self.database = database;
+            }
+            Ok(!reply.is_error(""))
+        };
+        let mut count = 1;
+        // A server without databases, such as Kvrocks, may accept every number.
+        if !exists(i32::MAX as u32)? {
+            while exists(count)? {
+                count += 1;
+            }
+        }
+        self.select(0)?;
+        // `SELECT` may be disabled. Then the keys of other databases make the copy fail.
+        Ok(self.info("keyspace")?.databases().map(|(database, _)| database + 1).fold(count, u32::max))
+    }
+
+    /// Returns the databases below `count` whose scan does not end at once without a key. Takes one round trip.
+    pub fn occupied_databases(&mut self, count: u32) -> Result<Vec<u32>> {
+        let mut commands = Vec::new();
+        for database in 0..count {
+            // A server with one database need not have `SELECT`.
+            commands.extend((count > 1).then(|| (database, Command::new("SELECT").number(database))));
+            commands.push((database, Command::new("SCAN").with("0 COUNT 1")));
+        }
+        commands.iter().for_each(|(_, command)| self.send(command));
+        let replies = commands.iter().map(|_| self.receive()).collect::<Result<Vec<_>>>()?;
+        self.database = count - 1;
+        let mut occupied = Vec::new();
+        for ((database, command), reply) in commands.iter().zip(replies) {
+            if let Some([cursor, keys]) = command.check(reply, &self.location.name)?.array()
+                && (well_formed(cursor.text())? != "0" || !well_formed(keys.array())?.is_empty())
+            {
+                occupied.push(*database);
+            }
+        }
+        Ok(occupied)
     }
 
     pub fn info(&mut self, section: &'static str) -> Result<Info> {

@@ -3,7 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock, and waits between rounds")]
 
 use super::changes::Changes;
-use super::command::{Command, Failure, Result};
+use super::command::{Failure, Result};
 use super::pass::{Pass, Purpose, Round};
 use super::pause::{ENDLESS, Pause, PauseEnd};
 use super::record::Recorder;
@@ -362,8 +362,7 @@ impl Migration {
 fn check_restart(Sides { source, target }: &mut Sides, run_ids: &mut Option<Vec<String>>) -> Result<()> {
     let current = source.info("server", "run_id")?;
     if run_ids.as_ref().is_some_and(|before| *before != current) {
-        source.call_all(&Command::new("DBSIZE"))?; // fails while a server loads its keys
-        let left = source.key_count()?;
+        let left = source.key_count()?; // fails while a server loads its keys
         let copied = target.key_count()?;
         if copied.saturating_sub(left) * 2 * current.len() as u64 > copied {
             return Err(Failure::Fatal(format!(

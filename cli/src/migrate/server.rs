@@ -91,6 +91,7 @@ pub struct Server {
     /// Whether it has the commands of Redis 7.
     pub has_version_7: bool,
     pub has_field_expiry: bool,
+    database_count: u32,
     /// The connection to the given address, and the mode of that server.
     entry: (Link, String),
     topology: Vec<(RangeInclusive<usize>, RedisEndpoint)>,
@@ -122,11 +123,13 @@ impl Server {
         let info = masters[0].info("server")?;
         let major = info.get("redis_version").split('.').next().and_then(|major| major.parse::<u32>().ok());
         let probe = masters[0].call(&Command::new("HPEXPIRETIME").optional())?;
+        let is_shkv = info.get("server_name") == "shkv";
         Ok(Self {
+            database_count: if is_shkv { REDIS_DATABASES.len() as u32 } else { masters[0].database_count()? },
             name: location.name.clone(),
             exclusions: Exclusions::default(),
             clock_offset_ms: clock_offset_ms(&mut masters[0])?,
-            shkv_cluster: (info.get("server_name") == "shkv").then(|| info.get("shkv_cluster").to_owned()),
+            shkv_cluster: is_shkv.then(|| info.get("shkv_cluster").to_owned()),
             has_version_7: major >= Some(7),
             has_field_expiry: !probe.is_error("ERR unknown command"),
             entry: (entry, mode),
@@ -179,6 +182,9 @@ impl Server {
     }
 
     pub fn select(&mut self, database: u32) -> Result<()> {
+        if database >= self.database_count {
+            return Err(Failure::Fatal(format!("{} has no database {database}", self.name)));
+        }
         self.masters.iter_mut().try_for_each(|master| master.select(database))
     }
 
@@ -197,39 +203,34 @@ impl Server {
         Ok(is_allowed)
     }
 
-    /// Returns the number of all keys. May select any database.
+    /// Returns the number of all keys, which is 0 only if a scan finds none. May select any database.
     pub fn key_count(&mut self) -> Result<u64> {
-        Ok(self.key_counts()?.values().sum())
-    }
-
-    /// Returns the number of keys of each database that has any. May select any database.
-    pub fn key_counts(&mut self) -> Result<BTreeMap<u32, u64>> {
-        let mut counts = BTreeMap::new();
-        for master in &mut self.masters {
-            master
-                .info("keyspace")?
-                .databases()
-                .for_each(|(database, keys)| *counts.entry(database).or_default() += keys);
-        }
-        // shkv's `INFO` only estimates a large database.
-        if self.shkv_cluster.is_some() {
-            for (database, keys) in &mut counts {
-                self.select(*database)?;
-                *keys = self.call_all(&Command::new("DBSIZE"))?.iter().filter_map(Value::number).sum();
+        let mut total = 0;
+        for database in self.databases(BTreeSet::new())? {
+            self.select(database)?;
+            let reported: u64 = self.call_all(&Command::new("DBSIZE"))?.iter().filter_map(Value::number).sum();
+            total += reported;
+            // Kvrocks reports 0 until `DBSIZE SCAN` has counted.
+            let mut scan = Scan::new([database].into());
+            while reported == 0
+                && let Some((_, keys)) = scan.next(self)?
+            {
+                total += keys.len() as u64;
             }
-            counts.retain(|_, keys| *keys > 0);
         }
-        Ok(counts)
+        Ok(total)
     }
 
-    /// Returns `known`, and the other databases that have keys. May select any database.
+    /// Returns `known`, and the other databases in which a scan finds keys. May select any database.
     pub fn databases(&mut self, mut known: BTreeSet<u32>) -> Result<BTreeSet<u32>> {
         if self.shkv_cluster.is_none() {
-            known.extend(self.key_counts()?.keys());
+            for master in &mut self.masters {
+                known.extend(master.occupied_databases(self.database_count)?);
+            }
             return Ok(known);
         }
-        // For `key_counts`, shkv may read all keys.
-        for database in &BTreeSet::from_iter(0..REDIS_DATABASES.len() as u32) - &known {
+        // In shkv, a scan of an empty database can have several pages.
+        for database in &BTreeSet::from_iter(0..self.database_count) - &known {
             let mut scan = Scan::new([database].into());
             while !known.contains(&database)
                 && let Some((_, keys)) = scan.next(self)?

@@ -5,6 +5,8 @@ use super::*;
 use crate::binaries::binary;
 use crate::etcd::import_sources::write_self_signed;
 use shkv_tests::free_port;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
 
 /// Returns the rights that the manual names for a user.
 fn documented_rights(user: &str) -> String {
@@ -112,4 +114,46 @@ fn all_masters_of_a_redis_cluster_take_part() {
     assert!(masters.iter_mut().all(Valkey::is_paused));
     shkv(&cluster, &format!("migrate verify {url}"), 0);
     assert_mentions(&shkv(&cluster, &format!("import {url}"), 0), &["only this member"]);
+}
+
+/// Forwards connections to a server, and renames `INFO keyspace` and `DBSIZE` so that they report no keys.
+#[expect(clippy::disallowed_methods, reason = "forwards on threads")]
+fn hide_statistics(port: u16) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("redis://{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        for mut client in listener.incoming().flatten() {
+            let mut server = TcpStream::connect(("127.0.0.1", port)).unwrap();
+            let mut replies = server.try_clone().unwrap();
+            let mut to_client = client.try_clone().unwrap();
+            std::thread::spawn(move || std::io::copy(&mut replies, &mut to_client));
+            std::thread::spawn(move || {
+                // Both commands are sent alone, so each arrives in one read.
+                let mut buffer = [0; 4096];
+                while let Ok(bytes @ 1..) = client.read(&mut buffer) {
+                    let text = String::from_utf8_lossy(&buffer[..bytes])
+                        .replace("\nkeyspace\r", "\nnothing_\r")
+                        .replace("*1\r\n$6\r\nDBSIZE", "*2\r\n$6\r\nEXISTS\r\n$1\r\n?");
+                    server.write_all(text.as_bytes()).unwrap();
+                }
+            });
+        }
+    });
+    url
+}
+
+#[test]
+#[ignore = "step programs: needs tools (Valkey)"]
+fn statistics_decide_nothing() {
+    let (_data, cluster) = start();
+    let mut old = Valkey::start("");
+    write(&mut old.redis, "MSET a 1 b 2; SELECT 15; SET c 3");
+    let url = hide_statistics(old.port);
+    assert_mentions(&shkv(&cluster, &format!("migrate verify {url}"), 1), &["3 differences"]);
+    write(&mut Redis::connect(&cluster), "SET own 1");
+    assert_mentions(&shkv(&cluster, &format!("migrate to {url}"), 2), &["not empty"]);
+    assert_mentions(&shkv(&cluster, &format!("migrate from {url} --replace"), 0), &["copied 3 keys"]);
+    shkv(&cluster, &format!("migrate verify {}", old.url), 0);
+    write(&mut old.redis, "ACL SETUSER default -select");
+    assert_mentions(&shkv(&cluster, &format!("migrate verify {url}"), 2), &["NOPERM"]);
 }
