@@ -39,6 +39,19 @@ pub struct Usage {
     pub in_flight_max: u64,
 }
 
+/// A way in which a store differs from S3.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Quirk {
+    /// No `If-Match` fits, as in Ceph.
+    RefusesMatches,
+    /// A read of a range returns the whole object.
+    IgnoresRanges,
+    /// Listings are forbidden.
+    ForbidsListings,
+    /// Listings lag behind writes.
+    ListsNothing,
+}
+
 /// Chooses requests by their role, their number within the role, and their key.
 type Filter = Box<dyn Fn(Role, u64, &str) -> bool + Send>;
 
@@ -53,6 +66,8 @@ pub struct Contents {
     pub delay: Duration,
     /// The total size beyond which puts are refused.
     pub quota_bytes: Option<usize>,
+    /// How it differs from S3.
+    pub quirk: Option<Quirk>,
     usage: [Usage; 2],
     held: Option<Filter>,
 }
@@ -144,9 +159,16 @@ async fn serve(
     let query = uri.query().unwrap_or_default().replace("%2F", "/");
     let query = BTreeMap::from_iter(query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, ""))));
     let mut contents = bucket.contents();
+    let quirk = contents.quirk;
+    let is_listing = query.contains_key("list-type");
     let response = match method {
-        Method::GET if query.contains_key("list-type") => contents.list(&query).into_response(),
-        Method::GET => contents.get(role, key, header("range")),
+        _ if quirk == Some(Quirk::RefusesMatches) && header("if-match").is_some() => {
+            StatusCode::PRECONDITION_FAILED.into_response()
+        }
+        _ if quirk == Some(Quirk::ForbidsListings) && is_listing => StatusCode::FORBIDDEN.into_response(),
+        _ if quirk == Some(Quirk::ListsNothing) && is_listing => Contents::default().list(&query).into_response(),
+        Method::GET if is_listing => contents.list(&query).into_response(),
+        Method::GET => contents.get(role, key, header("range").filter(|_| quirk != Some(Quirk::IgnoresRanges))),
         Method::HEAD => contents.objects.get(key).cloned().ok_or(StatusCode::NOT_FOUND).into_response(),
         _ if role == Role::Reader => StatusCode::FORBIDDEN.into_response(),
         Method::PUT if contents.quota_bytes.is_some_and(|quota| contents.bytes() + body.len() > quota) => {

@@ -51,6 +51,9 @@ const SMALL_BYTES_MAX: usize = 256 << 10;
 
 /// Name of the lease object.
 const LEASE: &str = "writing";
+/// The setting for a store whose conditional puts do not work.
+const WITHOUT_CONDITIONS: &str =
+    "if the store lacks conditional writes, set AWS_CONDITIONAL_PUT=disabled, and run only one backup at a time";
 /// Timing of the lease: the renewal interval, how long a renewal is valid, and how long the object must be unchanged before another writer
 /// takes the lease.
 const LEASE_EVERY: Duration = Duration::from_secs(15);
@@ -164,6 +167,12 @@ impl Bucket {
         StorageError { text, is_unavailable: is_unavailable(error), is_damage: false }
     }
 
+    /// Describes the failure of a request at the start of a backup.
+    fn failed_check(&self, error: &Error, advice: &str) -> StorageError {
+        let failed = self.failed(error);
+        StorageError { text: format!("{}; {advice}", failed.text), ..failed }
+    }
+
     pub fn join(&self, name: &str) -> Self {
         Self { at: self.at.clone().join(name), ..self.clone() }
     }
@@ -266,9 +275,26 @@ impl Bucket {
         Ok(Upload { bucket: self.clone(), buffer: BytesMut::new(), multipart: None, parts: JoinSet::new() })
     }
 
-    /// Takes the lease, which keeps other backups from writing to this path.
+    /// Takes the lease, which keeps other backups from writing to this path. Fails unless the store can also renew it,
+    /// and can serve a restore.
     pub fn lease(&self) -> Result<BucketLease, StorageError> {
-        block_on(BucketLease::take(self.clone()))
+        let lease = block_on(BucketLease::take(self.clone()))?;
+        block_on(self.check_listings(&lease.object.at))?;
+        block_on(lease.check_range())?;
+        Ok(lease)
+    }
+
+    /// Checks that both kinds of listings return the lease.
+    async fn check_listings(&self, lease: &Path) -> Result<(), StorageError> {
+        let advice = "backups and restores need complete listings, and the right s3:ListBucket";
+        let failed = |error| self.failed_check(&error, advice);
+        let direct = self.store.list_with_delimiter(Some(&self.at)).await.map_err(failed)?.objects;
+        let before_lease = self.join(&LEASE[..1]).at;
+        let last = self.store.list_with_offset(Some(&self.at), &before_lease).try_collect().await.map_err(failed)?;
+        if [direct, last].iter().all(|objects| objects.iter().any(|object| object.location == *lease)) {
+            return Ok(());
+        }
+        Err(format!("{self}: a listing omits an object that was just written; {advice}").into())
     }
 }
 
@@ -345,6 +371,7 @@ impl Drop for Upload {
 #[derive(Debug)]
 pub struct BucketLease {
     object: Bucket,
+    id: u128,
     _renewing: DropGuard,
 }
 
@@ -360,10 +387,16 @@ async fn read_lease(store: &dyn ObjectStore, at: &Path) -> Result<LeaseVersion, 
     Ok(Some((found.bytes().await?, version)))
 }
 
+/// Returns the start of the lease object of a writer.
+fn owner_text(id: u128) -> String {
+    format!("{id:032x} ")
+}
+
 /// Writes the lease object if it has not changed since `last`, or was changed only by the writer `id`. Returns `None` if another writer has
-/// changed it.
+/// changed it, and [`Error::Precondition`] if the store refuses although the object is unchanged.
 async fn write_lease(object: &Bucket, id: u128, mut last: LeaseVersion) -> Result<Option<UpdateVersion>, Error> {
-    let (owner, store) = (format!("{id:032x} "), &*object.lease_store);
+    let owner = owner_text(id);
+    let store = &*object.lease_store;
     for _ in 0..LEASE_TRIES_MAX {
         let began = Instant::now();
         let text = format!("{owner}{}\n", platform::unix_time().as_millis()); // the time makes each renewal visible to other writers
@@ -376,15 +409,22 @@ async fn write_lease(object: &Bucket, id: u128, mut last: LeaseVersion) -> Resul
         };
         let version = match written {
             Ok(written) => UpdateVersion { e_tag: written.e_tag, version: written.version },
-            Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => match read_lease(store, &object.at).await?
-            {
-                Some((content, version)) if content == text.as_bytes() => version,
-                found @ Some(_) if found.as_ref().is_some_and(|(content, _)| content.starts_with(owner.as_bytes())) => {
-                    last = found;
-                    continue;
+            Err(error @ (Error::AlreadyExists { .. } | Error::Precondition { .. })) => {
+                match read_lease(store, &object.at).await? {
+                    Some((content, version)) if content == text.as_bytes() => version,
+                    // Ceph does that, because it compares an ETag without its quotes.
+                    Some((_, version)) if last.as_ref().is_some_and(|(_, last)| last.e_tag == version.e_tag) => {
+                        return Err(error);
+                    }
+                    found @ Some(_)
+                        if found.as_ref().is_some_and(|(content, _)| content.starts_with(owner.as_bytes())) =>
+                    {
+                        last = found;
+                        continue;
+                    }
+                    _ => return Ok(None),
                 }
-                _ => return Ok(None),
-            },
+            }
             Err(error) => return Err(error),
         };
         *object.lease_renewed.lock() = Some(began);
@@ -415,10 +455,29 @@ impl BucketLease {
             last = newer;
         }
         let id = platform::rng().random();
-        let Some(version) = write_lease(&object, id, last).await.map_err(failed)? else { return taken() };
+        let refused = |error| url.failed_check(&error, WITHOUT_CONDITIONS);
+        let Some(version) = write_lease(&object, id, last).await.map_err(refused)? else { return taken() };
         let stop = CancellationToken::new();
-        tokio::spawn(boxed(renew(object.clone(), id, version, stop.clone())));
-        Ok(Self { object, _renewing: stop.drop_guard() })
+        let lease = Self { object: object.clone(), id, _renewing: stop.clone().drop_guard() };
+        // If the first renewal fails, the lease is released, and nothing else has been written.
+        let Some(version) = write_lease(&object, id, Some((Bytes::new(), version))).await.map_err(refused)? else {
+            *object.lease_renewed.lock() = None;
+            return taken();
+        };
+        tokio::spawn(boxed(renew(object, id, version, stop)));
+        Ok(lease)
+    }
+
+    /// Checks that the store returns a part of an object.
+    async fn check_range(&self) -> Result<(), StorageError> {
+        let object = &self.object;
+        let advice = "a restore reads parts of objects, so use a store and a proxy that support the header Range";
+        let owner = owner_text(self.id);
+        let part = object.store.get_range(&object.at, 1..owner.len() as u64).await;
+        if part.map_err(|error| object.failed_check(&error, advice))? != owner[1..] {
+            return Err(format!("{object}: the store returns wrong bytes; {advice}").into());
+        }
+        Ok(())
     }
 }
 
