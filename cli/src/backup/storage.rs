@@ -14,7 +14,7 @@ use std::fmt;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Read, Write};
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 /// Size of reads and writes in a file system.
@@ -400,10 +400,11 @@ impl Storage {
     /// because the lock is taken on that file. In a bucket it runs after the lease is taken.
     ///
     /// # Errors
-    /// Another backup has the lock, `prepare` fails, or the file cannot be opened.
+    /// Another backup has the lock, another user owns the backup, `prepare` fails, or the file cannot be opened.
     pub fn lock(&self, name: &str, prepare: impl FnOnce() -> Result<(), StorageError>) -> Result<Lock, StorageError> {
         match self {
             Self::Disk(folder) => {
+                check_owner(folder, name)?;
                 prepare()?;
                 lock_file(&folder.join(name), false).map(Lock::File)
             }
@@ -415,6 +416,27 @@ impl Storage {
             }
         }
     }
+}
+
+/// Fails if new files would not belong to the owner of the file `name`, or else of the directory. They are private, so
+/// that user's next backup could not continue them.
+fn check_owner(folder: &Path, name: &str) -> Result<(), StorageError> {
+    let owner_of = |path: &Path| fs::metadata(path).ok().map(|entry| entry.uid());
+    // A directory of root is a mount point or shared, and root can read all files.
+    let Some(owner) = owner_of(&folder.join(name)).or_else(|| owner_of(folder).filter(|owner| *owner != 0)) else {
+        return Ok(());
+    };
+    // A network share can give new files another owner than the user of the process.
+    let new_owner = || tempfile::tempfile_in(folder).and_then(|file| file.metadata()).map(|entry| entry.uid());
+    if owner == rustix::process::geteuid().as_raw() || new_owner().map_err(with_path(folder))? == owner {
+        return Ok(());
+    }
+    Err(format!(
+        "{} belongs to the user with the id {owner}, who could not read the new files; run the backup as that user, \
+         or name another directory",
+        folder.display()
+    )
+    .into())
 }
 
 /// Opens a file and locks it exclusively. Creates it if it is missing and `may_create` is set.

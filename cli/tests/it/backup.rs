@@ -356,3 +356,23 @@ async fn nothing_is_written_to_a_keyspace_while_it_is_restored() {
     assert_eq!((other_client.count(..).await.unwrap(), other_client.get("late").await.unwrap().is_some()), (34, true));
     assert!(run_refused(&other, &["restore", path]).contains("has rows"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "step disks: needs root, to give files to another user"]
+async fn backup_of_another_user_is_left_alone() {
+    let (_data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
+    let folder = tempfile::tempdir().unwrap();
+    let backup = ["backup", folder.path().to_str().unwrap()];
+    let give = |name: &str, user| std::os::unix::fs::chown(folder.path().join(name), Some(user), None).unwrap();
+    give("", 65_534);
+    assert!(run_refused(&cluster, &backup).contains("the user with the id 65534"));
+    assert_eq!(folder.path().read_dir().unwrap().count(), 0);
+    give("", 0);
+    run_json(&cluster, &backup);
+    give("backup.json", 65_534);
+    assert!(run_refused(&cluster, &backup).contains("the user with the id 65534"));
+    // The backup's own owner counts, once it has one.
+    give("backup.json", 0);
+    give("", 65_534);
+    run_json(&cluster, &backup);
+}
