@@ -5,6 +5,8 @@
 use super::access_records;
 use super::format::{BackupDir, Keyspace, RestorePoint};
 use super::open_backup::OpenBackup;
+use super::storage::Lock;
+use super::termination;
 use super::unfinished::{self, UnfinishedRestore};
 use crate::args::{self, Global, Output};
 use crate::connection::connect_to_cluster;
@@ -39,10 +41,25 @@ struct Run {
 /// Runs the command `backup DIR`.
 pub async fn run(global: &Global, args: args::Backup, path: &Path) -> Result<Outcome, CliError> {
     let client = connect_to_cluster(global).await?;
+    let (folder, lock) = BackupDir::create(path, client.cluster())?;
+    // The lock of a file ends with the process. The prompt handles signals itself.
+    let must_release = folder.is_remote() && !global.in_prompt;
+    let backup = Box::pin(add_moments(global, args, path, client, (folder, lock)));
+    if must_release { termination::drop_at_signal(backup).await } else { backup.await }
+}
+
+/// Adds one moment to a locked backup, or with `--follow` one after each interval.
+async fn add_moments(
+    global: &Global,
+    args: args::Backup,
+    path: &Path,
+    client: Client,
+    locked: (BackupDir, Lock),
+) -> Result<Outcome, CliError> {
     let cluster = client.cluster();
     let keep = args.keep.map(|count| count as usize);
     let open = |(folder, lock)| OpenBackup::new(folder, lock, keep, global.output);
-    let mut target = Some(open(BackupDir::create(path, cluster)?)?);
+    let mut target = Some(open(locked)?);
     let mut run =
         Run { backup: Backup::new(client.clone()), client, args, output: global.output, has_restore_point: false };
     tokio::time::sleep(SETTINGS_REPORTED_AFTER).await;

@@ -22,6 +22,7 @@ mod reader;
 pub mod recover;
 pub mod restore;
 mod storage;
+mod termination;
 mod unfinished;
 
 use crate::args::{Backup, BackupCommand, Global};

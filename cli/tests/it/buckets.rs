@@ -5,9 +5,12 @@
 use crate::backup::start;
 use crate::external_tools::{ToolProcess, tool};
 use serde_json::Value;
+use shkv_tests::bucket::{MemoryBucket, Quirk, Role};
 use shkv_tests::http::Http;
 use shkv_tests::proxy::Proxy;
-use shkv_tests::{Cluster, wait_for};
+use shkv_tests::{Cluster, signal, wait_for};
+use std::io::{BufRead, BufReader};
+use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
@@ -142,4 +145,42 @@ async fn outage_of_bucket_delays_backups_and_restores() {
     let verify = async || store.run_json(&cluster, &["backup", "verify", "s3://copies/b"]);
     wait_for("the backup continues after the outage", verify, |verified| verified["rows"] == 3).await;
     drop(following);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unfit_store_is_refused_at_the_start() {
+    let (_data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
+    let bucket = MemoryBucket::start().await;
+    let mut backup = cluster.command(&["backup", "s3://copies/shkv"]);
+    backup.envs(bucket.environment(Role::Writer));
+    for (quirk, advice) in [
+        (Quirk::IgnoresRanges, "the header Range"),
+        (Quirk::ForbidsListings, "s3:ListBucket"),
+        (Quirk::ListsNothing, "a listing omits"),
+        (Quirk::RefusesMatches, "AWS_CONDITIONAL_PUT=disabled"),
+    ] {
+        bucket.contents().quirk = Some(quirk);
+        let output = tokio::task::block_in_place(|| backup.output().unwrap());
+        assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains(advice), "{output:?}");
+        assert!(bucket.contents().objects.is_empty(), "{quirk:?} has left objects");
+    }
+    let output = tokio::task::block_in_place(|| backup.env("AWS_CONDITIONAL_PUT", "disabled").output().unwrap());
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn signal_releases_the_lease() {
+    let (_data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
+    let bucket = MemoryBucket::start().await;
+    let has_lease = || bucket.contents().objects.contains_key("shkv/writing");
+    let mut backup = cluster.command(&["backup", "s3://copies/shkv", "--follow"]);
+    backup.envs(bucket.environment(Role::Writer)).stdout(Stdio::piped());
+    tokio::task::block_in_place(|| {
+        let mut follower = backup.spawn().unwrap();
+        let moment = BufReader::new(follower.stdout.as_mut().unwrap()).lines().next();
+        let had_lease = has_lease();
+        signal(follower.id(), "TERM");
+        assert_eq!(follower.wait().unwrap().signal(), Some(15));
+        assert!(moment.is_some() && had_lease && !has_lease());
+    });
 }
