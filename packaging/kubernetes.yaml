@@ -222,6 +222,7 @@ spec:
               args:
                 - backup
                 - /backup/shkv
+                - --every=6h # the schedule, so that status reports an overdue backup
                 - --keep=8
               securityContext:
                 allowPrivilegeEscalation: false

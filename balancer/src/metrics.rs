@@ -15,6 +15,7 @@ use shkv_proto::Kind;
 use shkv_proto::message::{Failure, OUTCOMES, Problem, RecordBackup};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 /// The kinds of request that are counted separately; the last one is for all others.
 const KINDS: [&str; 9] = ["get", "put", "delete", "batch", "scan", "count", "map", "status", "other"];
@@ -116,17 +117,22 @@ impl LastBackup {
     pub fn set(&self, record: Option<RecordBackup>) {
         *self.0.lock() = record;
     }
+
+    /// Returns the age of the moment, and the interval of its backup, which is zero if it is not known.
+    pub(crate) fn age_and_interval(&self) -> Option<(Duration, Duration)> {
+        let RecordBackup { unix_ms, every_ms } = (*self.0.lock())?;
+        Some((unix_time().saturating_sub(Duration::from_millis(unix_ms)), Duration::from_millis(every_ms)))
+    }
 }
 
 impl Collector for LastBackup {
     fn encode(&self, mut encoder: DescriptorEncoder) -> std::fmt::Result {
-        let Some(RecordBackup { unix_ms, every_ms }) = *self.0.lock() else { return Ok(()) };
-        let age_ms = (unix_time().as_millis() as u64).saturating_sub(unix_ms);
-        for (name, help, ms) in [
-            ("backup_age_seconds", "Age of the last moment that a backup has stored", age_ms),
-            ("backup_interval_seconds", "Time between the moments of that backup; 0 without --follow", every_ms),
+        let Some((age, interval)) = self.age_and_interval() else { return Ok(()) };
+        for (name, help, time) in [
+            ("backup_age_seconds", "Age of the last moment that a backup has stored", age),
+            ("backup_interval_seconds", "Time between the moments of that backup; 0 if not known", interval),
         ] {
-            let gauge = ConstGauge::new(ms as f64 / 1_000.0);
+            let gauge = ConstGauge::new(time.as_millis() as f64 / 1_000.0);
             gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
         }
         Ok(())

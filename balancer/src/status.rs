@@ -118,6 +118,7 @@ fn warnings_in(cluster: &Cluster, status: &StatusDone) -> Vec<Problem> {
             .with_postponed_splits(postponed.collect())
             .with_shard_clock_lead(cluster.health(Health::shard_clock_lead_ms))
             .with_bottleneck(bottleneck)
+            .with_backup(cluster.metrics.last_backup.age_and_interval())
             .with_clients(client_evidence(cluster).unwrap_or_default())
             .with_overload(cluster.health(Health::overloaded_nodes), own_overload),
     )

@@ -3,6 +3,7 @@
 //! `shkv status`, the console, the metrics and the alerts all show the problems that [`find`] returns. A balancer computes them; the
 //! command line does so itself only for the status of a node.
 
+mod backups;
 mod clients;
 mod copies;
 #[doc(hidden)]
@@ -23,6 +24,7 @@ use shkv_proto::map::{KeyspaceInfo, Map, ShardInfo};
 use shkv_proto::message::{AWAITED_MOMENT, NodeHealth, Problem, Quota, StatusDone, StatusNotices};
 use shkv_proto::{KeyspaceId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// Maximum number of names in a message.
@@ -56,7 +58,7 @@ const CHECKS: [(&str, Check); 20] = [
 ];
 
 /// The kinds of warnings. They concern more than the stop of one member, so the cluster can be well with them.
-const WARNINGS: [(&str, Check); 8] = [
+const WARNINGS: [(&str, Check); 10] = [
     ("domain_loss", copies::stopped_by_domain),
     ("shard_clock", nodes::shard_clocks_ahead),
     ("split", postponed_splits),
@@ -65,6 +67,7 @@ const WARNINGS: [(&str, Check); 8] = [
     ("settings", clients::different_settings),
     ("layout", clients::slow_redis_layout),
     ("bootstrap", founders::second_cluster_risks),
+    ("backup", backups::overdue),
 ];
 
 /// The facts from which problems are derived.
@@ -92,6 +95,8 @@ pub struct Evidence<'a> {
     clients: ClientEvidence,
     shard_clock_lead_ms: u64,
     awaits_restore: bool,
+    /// The age of the last backup, and its interval.
+    last_backup: Option<(Duration, Duration)>,
 }
 
 impl<'a> Evidence<'a> {
@@ -116,6 +121,7 @@ impl<'a> Evidence<'a> {
             clients: ClientEvidence::default(),
             shard_clock_lead_ms: 0,
             awaits_restore: false,
+            last_backup: None,
         }
     }
 
@@ -184,6 +190,11 @@ impl<'a> Evidence<'a> {
     /// Adds how far the latest shard clock is ahead of the time of day.
     pub(crate) fn with_shard_clock_lead(self, shard_clock_lead_ms: u64) -> Self {
         Self { shard_clock_lead_ms, ..self }
+    }
+
+    /// Adds the age of the last backup, and its interval.
+    pub(crate) fn with_backup(self, last_backup: Option<(Duration, Duration)>) -> Self {
+        Self { last_backup, ..self }
     }
 
     /// Returns the names of nodes, sorted and joined; `None` without any.

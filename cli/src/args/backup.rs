@@ -14,9 +14,9 @@ pub struct Backup {
     /// Keep running until stopped: copy each change, and add a restorable moment after each interval
     #[arg(long)]
     pub follow: bool,
-    /// Time between two restorable moments, with --follow
-    #[arg(long, default_value = "1m", value_name = "TIME", value_parser = super::timeout, requires = "follow")]
-    pub every: Duration,
+    /// Time between two restorable moments; without --follow, the interval of your timer. Status warns if one is overdue [default with --follow: 1m]
+    #[arg(long, value_name = "TIME", value_parser = super::timeout)]
+    pub every: Option<Duration>,
     /// Delete all but the newest moments, and the data that only they need
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pub keep: Option<u32>,

@@ -25,6 +25,8 @@ use tokio::time::Instant;
 /// Time after which a heartbeat has reported the length of a history, and a new etcd keyspace. A backup waits for it,
 /// so that it has the settings of the commands that preceded it.
 const SETTINGS_REPORTED_AFTER: Duration = Duration::from_millis(700);
+/// Default of `--every` with `--follow`.
+const FOLLOW_EVERY: Duration = Duration::from_secs(60);
 /// Pause after an error with `--follow`.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
@@ -125,7 +127,7 @@ impl Run {
         reports.abort();
         let _ = reports.await; // clears the bar
 
-        let every = if self.args.follow { self.args.every } else { Duration::ZERO };
+        let every = self.args.every.unwrap_or(if self.args.follow { FOLLOW_EVERY } else { Duration::ZERO });
         let next_due = Instant::now() + every;
         let record = RecordBackup { unix_ms: restore_point.unix_ms, every_ms: every.as_millis() as u64 };
         if let Err(error) = self.client.record_backup(record).await {

@@ -48,7 +48,7 @@ async fn metrics_count_node_requests_and_cover_dashboards() {
 
     assert!(!text.contains("backup_age"), "there was no backup");
     let backup = tempfile::tempdir().unwrap();
-    crate::backup::run_json(&cluster, &["backup", backup.path().to_str().unwrap()]);
+    crate::backup::run_json(&cluster, &["backup", backup.path().to_str().unwrap(), "--every", "1h"]);
     let mut redis = crate::redis::Redis::connect(&cluster);
     assert!(redis.command_line("LPOP key/0").starts_with("WRONGTYPE"));
     let master = format!("redis_master{{addr={}}} 1", cluster.ready()["redis"]);
@@ -56,6 +56,7 @@ async fn metrics_count_node_requests_and_cover_dashboards() {
     let text = wait_for("the backup has an age", async || http.get("/metrics").await.text(), is_complete).await;
     assert_eq!(sum(&text, "shkv_balancer_redis_errors_total", &["WRONGTYPE"]), 1.0);
     assert_eq!(sum(&text, "shkv_balancer_redis_clients", &[]), 1.0);
+    assert_eq!(sum(&text, "shkv_balancer_backup_interval_seconds", &[]), 3_600.0);
 
     let exported = names(&text);
     for page in [

@@ -64,7 +64,7 @@ pub struct ListChangedDone {
 pub struct RecordBackup {
     /// Time of the moment, in milliseconds since 1970.
     pub unix_ms: u64,
-    /// Milliseconds until the next moment is due; 0 if the backup ends.
+    /// Milliseconds until the next moment is due; 0 if that is not known.
     pub every_ms: u64,
 }
 
