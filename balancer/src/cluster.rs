@@ -8,6 +8,7 @@
 use crate::foreign_members::ForeignMembers;
 use crate::health::Health;
 use crate::load_history::LoadHistory;
+use crate::member_reports::{MemberReports, Report};
 use crate::metrics::{HealthLabel, KeyspaceLabel, Metrics, NodeLabel};
 use crate::provision::Provisioner;
 use crate::readiness;
@@ -76,6 +77,8 @@ pub struct Cluster {
     pub setup: Setup,
     /// Members of other clusters that have tried to register.
     pub foreign_members: ForeignMembers,
+    /// What the nodes report about the other parts of members.
+    pub member_reports: MemberReports,
     /// The reason to stop: this cluster duplicates another one, or runs below the floor of feature levels.
     pub failure: SetOnce<String>,
     connector: Connector,
@@ -177,6 +180,7 @@ impl Cluster {
             tasks,
             setup,
             foreign_members: ForeignMembers::default(),
+            member_reports: MemberReports::default(),
             failure: SetOnce::new(),
             routes: RwLock::new(Arc::new(Routes::new(Map::empty(id), None))),
             state: RwLock::default(),
@@ -346,6 +350,7 @@ impl Cluster {
             health.record_storage(node, tail.storage);
             health.record_status(node, status, now)
         };
+        self.member_reports.record(node, Report { unusable_files: tail.unusable_files, redis_loads: tail.redis_loads });
         if !self.has_map() {
             self.note_system_shard();
         }

@@ -8,6 +8,7 @@
 use crate::clock_skew::LOGGED_SKEW_MS;
 use crate::cluster::Cluster;
 use crate::health::{HEARTBEAT_TIME_MAX, Health};
+use crate::member_reports;
 use bytes::Bytes;
 use shkv_net::link::{Link, LinkError, done_or_failure};
 use shkv_net::pool::NodeLinks;
@@ -136,6 +137,7 @@ fn send_heartbeats(cluster: &Arc<Cluster>, disconnected_at: &mut BTreeMap<NodeId
         level: HeartbeatLevel { cluster: cluster.level() },
         revoked: cluster.setup.keyring.as_ref().map(|keyring| keyring.revoked()).unwrap_or_default(),
         quotas: cluster.keyspaces().map(|keyspaces| keyspaces.quotas),
+        redis: member_reports::own_redis_load(cluster),
     };
     // Before the first read the level is only assumed, and would raise a node that runs below the floor.
     let tail = if state.is_some() { tail.encode().map(Bytes::from) } else { Ok(Bytes::new()) };

@@ -26,6 +26,7 @@ mod load_history;
 mod local;
 mod map_refresh;
 mod member_discovery;
+mod member_reports;
 mod metrics;
 mod node_metrics;
 mod node_probe;

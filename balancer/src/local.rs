@@ -248,6 +248,7 @@ impl LocalBalancer for Local {
             leaving_names: leaving_names.cloned().collect(),
             storage: status::storage(cluster),
             domains: status::domains(cluster),
+            redis_loads: crate::member_reports::redis_loads(cluster),
             can_start_nodes: cluster.setup.provisioner.can_start(),
         }
     }

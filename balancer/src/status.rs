@@ -6,6 +6,7 @@ use crate::cluster::Cluster;
 use crate::control;
 use crate::control::auto_sharding::SHARD_BYTES;
 use crate::health::Health;
+use crate::member_reports;
 use crate::problems::{self, ClientEvidence, Evidence};
 use crate::reshards::Reshard;
 use shkv_net::member::{self, Member};
@@ -138,6 +139,8 @@ fn client_evidence(cluster: &Cluster) -> Option<ClientEvidence> {
     };
     Some(ClientEvidence {
         settings,
+        unusable_files: member_reports::unusable_files(cluster),
+        own_unusable_files: (cluster.setup.addr.clone(), member::with(Member::unusable_files)),
         listeners: cluster.setup.listeners.all.iter().map(|listener| listener.kind).collect(),
         could_merge_database_0: map.keyspace(DEFAULT_KEYSPACE).is_some_and(|keyspace| could_merge(keyspace.id)),
     })

@@ -1,8 +1,9 @@
-//! Relays announcements between balancers, which have no connections to each other. Pure: the time is an argument.
+//! Relays announcements and statistics between balancers, which have no connections to each other. Pure: the time is
+//! an argument.
 
 use parking_lot::Mutex;
 use shkv_proto::limits::{ANNOUNCEMENT_BYTES_MAX, ANNOUNCEMENTS_MAX};
-use shkv_proto::message::{AnnounceDone, Announcement, Failure, RefusalCode, Relayed};
+use shkv_proto::message::{AnnounceDone, Announcement, Failure, RedisLoad, RefusalCode, Relayed};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Weak};
@@ -10,6 +11,8 @@ use std::time::Duration;
 
 /// Time for which an announcement is relayed. A balancer sends three in this time, or more.
 const VALID_FOR: Duration = Duration::from_millis(1_500);
+/// Time for which the statistics of a balancer are relayed: six of its heartbeats.
+const LOAD_VALID_FOR: Duration = Duration::from_secs(3);
 
 /// The connection of a balancer. Its announcement is withdrawn when this is dropped.
 #[derive(Debug)]
@@ -58,6 +61,23 @@ impl Announcements {
     }
 }
 
+/// The last Redis statistics of each balancer with the time of their arrival, at most [`ANNOUNCEMENTS_MAX`].
+#[derive(Debug, Default)]
+pub struct RedisLoads(Mutex<BTreeMap<u64, (RedisLoad, u64)>>);
+
+impl RedisLoads {
+    /// Stores the statistics of a balancer, if it has any, and returns all current ones.
+    pub fn exchange(&self, load: Option<RedisLoad>, now_ns: u64) -> Vec<RedisLoad> {
+        let mut loads = self.0.lock();
+        loads.retain(|_, (_, received_ns)| Duration::from_nanos(now_ns.saturating_sub(*received_ns)) < LOAD_VALID_FOR);
+        loads.extend(load.map(|load| (load.balancer, (load, now_ns))));
+        if loads.len() > ANNOUNCEMENTS_MAX {
+            loads.pop_last();
+        }
+        loads.values().map(|(load, _)| *load).collect()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -82,6 +102,15 @@ mod tests {
         drop(neighbour);
         assert_eq!(exchange(&table, 1, &first, 1_499), [(1, true), (3, false)]);
         assert_eq!(exchange(&table, 1, &first, 1_500), [(1, true)]);
+    }
+
+    #[test]
+    fn statistics_of_a_silent_balancer_end() {
+        let table = RedisLoads::default();
+        let load = RedisLoad::default();
+        table.exchange(Some(load), 0);
+        assert_eq!(table.exchange(None, 2_999_999_999), [load]);
+        assert_eq!(table.exchange(None, 3_000_000_000), []);
     }
 
     #[test]

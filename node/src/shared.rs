@@ -2,7 +2,7 @@
 
 use crate::Tuning;
 use crate::admission::Quotas;
-use crate::announcements::Announcements;
+use crate::announcements::{Announcements, RedisLoads};
 use crate::by_shard::ByShard;
 use crate::capacity::CapacityMeter;
 use crate::clock::Clock;
@@ -82,6 +82,8 @@ pub struct Shared {
     pub contacts: Contacts,
     /// The listeners of the balancers.
     pub announcements: Announcements,
+    /// The Redis clients of the balancers.
+    pub redis_loads: RedisLoads,
     /// The cluster's feature level.
     pub levels: Arc<Levels>,
     /// Whether reads may rely on leases.
@@ -177,6 +179,7 @@ impl Shared {
             peers,
             contacts: Contacts::default(),
             announcements: Announcements::default(),
+            redis_loads: RedisLoads::default(),
             read_mode: KnownReadMode::new(run),
             levels,
             raft_only,

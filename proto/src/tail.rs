@@ -8,9 +8,9 @@ use crate::codec::{self, CodecError};
 use crate::ids::{KeyspaceId, NodeId};
 use crate::message::{
     AdminOptions, ClientSetting, HeartbeatLevel, LeaderPlacement, LevelDone, MemberLevels, NodeCapacity, NodeDetails,
-    NodeHistory, NodeKeyspaces, NodeLoad, NodeNotice, NodeStorage, PartitionRule, Quota, StatusClocks, StatusDomains,
-    StatusHistories, StatusKeyspaces, StatusListeners, StatusLoads, StatusNotices, StatusProblems, StatusReshards,
-    StatusSeparators, StatusStorage,
+    NodeHistory, NodeKeyspaces, NodeLoad, NodeNotice, NodeStorage, PartitionRule, Quota, RedisLoad, StatusClocks,
+    StatusDomains, StatusHistories, StatusKeyspaces, StatusListeners, StatusLoads, StatusNotices, StatusProblems,
+    StatusReshards, StatusSeparators, StatusStorage,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -175,6 +175,8 @@ pub struct HeartbeatTail {
     pub revoked: Vec<AccessId>,
     /// The quotas; `None` if the balancer has not read them yet.
     pub quotas: Option<Vec<Quota>>,
+    /// The Redis clients of the balancer, if it has a listener for them.
+    pub redis: Option<RedisLoad>,
 }
 
 impl HeartbeatTail {
@@ -183,11 +185,12 @@ impl HeartbeatTail {
     /// # Errors
     /// [`CodecError::TooLarge`] if a part exceeds the limit of a head.
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
-        let Self { level, revoked, quotas } = self;
+        let Self { level, revoked, quotas, redis } = self;
         let mut tail = Encoder::default();
         tail.push(Some(level))?;
         tail.push(Some(revoked))?;
         tail.push(Some(quotas))?;
+        tail.push(Some(redis))?;
         Ok(tail.bytes)
     }
 
@@ -196,7 +199,12 @@ impl HeartbeatTail {
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut parts = Parts(bytes);
         let level = parts.next()?;
-        Some(Self { level, revoked: parts.next().unwrap_or_default(), quotas: parts.next().flatten() })
+        Some(Self {
+            level,
+            revoked: parts.next().unwrap_or_default(),
+            quotas: parts.next().flatten(),
+            redis: parts.next().flatten(),
+        })
     }
 }
 
@@ -233,6 +241,10 @@ pub struct HeartbeatDoneTail {
     pub client_settings: Option<Vec<ClientSetting>>,
     /// What the requests of its member wait for in vain, if they do.
     pub starved_of: Option<String>,
+    /// The options of its process whose files cannot be used any more.
+    pub unusable_files: Vec<String>,
+    /// What balancers have lately reported to it about their Redis clients.
+    pub redis_loads: Vec<RedisLoad>,
 }
 
 impl HeartbeatDoneTail {
@@ -257,6 +269,8 @@ impl HeartbeatDoneTail {
             is_overloaded,
             client_settings,
             starved_of,
+            unusable_files,
+            redis_loads,
         } = self;
         let mut tail = Encoder::default();
         tail.push(levels.as_ref())?;
@@ -274,6 +288,8 @@ impl HeartbeatDoneTail {
         tail.push(is_overloaded.as_ref())?;
         tail.push(client_settings.as_ref())?;
         tail.push(client_settings.as_ref().map(|_| starved_of))?;
+        tail.push(client_settings.as_ref().map(|_| unusable_files))?;
+        tail.push(client_settings.as_ref().map(|_| redis_loads))?;
         Ok(tail.bytes)
     }
 
@@ -297,6 +313,8 @@ impl HeartbeatDoneTail {
             is_overloaded: parts.next(),
             client_settings: parts.next(),
             starved_of: parts.next().flatten(),
+            unusable_files: parts.next().unwrap_or_default(),
+            redis_loads: parts.next().unwrap_or_default(),
         }
     }
 }

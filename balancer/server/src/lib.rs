@@ -309,6 +309,7 @@ impl Balancer {
                 config.discovery.sentinel_roles,
             );
             cluster.metrics.register(server.metrics());
+            cluster.member_reports.set_redis_source(Box::new(server.load_source()));
             if let Some(((listener, _), endpoint)) = sentinel.zip(config.discovery.sentinel) {
                 let serving = shkv_redis::serve_sentinel(server.clone(), listener, endpoint.name, kill.clone());
                 cluster.tasks.spawn(boxed(serving));

@@ -5,13 +5,17 @@ use shkv_proto::NodeId;
 use shkv_proto::map::DEFAULT_KEYSPACE;
 use shkv_proto::message::{ClientSetting, ListenerKind};
 use shkv_proto::slots::HashFunction;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The facts for these warnings.
 #[derive(Debug, Default)]
 pub(crate) struct ClientEvidence {
     /// The settings of the live members.
     pub(crate) settings: BTreeMap<NodeId, Vec<ClientSetting>>,
+    /// The options of the live nodes whose files cannot be used.
+    pub(crate) unusable_files: BTreeMap<NodeId, Vec<String>>,
+    /// The address of this balancer, and such options of its process.
+    pub(crate) own_unusable_files: (String, Vec<String>),
     /// The listeners of this balancer.
     pub(crate) listeners: Vec<ListenerKind>,
     /// Whether database 0 has a fixed number of shards, and would fit into one.
@@ -54,6 +58,21 @@ fn describe(evidence: &Evidence<'_>, option: &str, groups: &[Group<'_>]) -> Stri
     };
     let missing = names(false).pop().map(|names| format!(", but is missing on {names}")).unwrap_or_default();
     format!("{option} {values}{missing}: make it equal, or clients can fail when they move to another member")
+}
+
+/// Describes each file of credentials that a process cannot read again.
+pub(super) fn unusable_files(evidence: &Evidence<'_>) -> Vec<String> {
+    let by_node = &evidence.clients.unusable_files;
+    let (own_addr, own) = &evidence.clients.own_unusable_files;
+    let describe = |option: &String| {
+        let nodes = by_node.iter().filter(|(_, options)| options.contains(option)).map(|(node, _)| *node);
+        let names = evidence.names(nodes).unwrap_or_else(|| format!("the balancer at {own_addr}"));
+        format!(
+            "{option} cannot be used on {names}, so its earlier contents stay valid, and a restart would fail: the log \
+             there has the cause"
+        )
+    };
+    BTreeSet::from_iter(by_node.values().flatten().chain(own)).into_iter().map(describe).collect()
 }
 
 /// Describes a database 0 that was created without the Redis listeners in mind.

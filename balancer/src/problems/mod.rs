@@ -65,6 +65,7 @@ const WARNINGS: [(&str, Check); 10] = [
     ("bottleneck", |evidence| Vec::from_iter(evidence.bottleneck.clone())),
     ("overload", |evidence| Vec::from_iter(evidence.overload.clone())),
     ("settings", clients::different_settings),
+    ("credentials", clients::unusable_files),
     ("layout", clients::slow_redis_layout),
     ("bootstrap", founders::second_cluster_risks),
     ("backup", backups::overdue),

@@ -6,6 +6,7 @@ use super::security::{CHECK_EVERY, Security};
 use crate::args::RedisPassword;
 use crate::cluster::access::read_text_file;
 use crate::terminal::outcome::CliError;
+use shkv_net::member;
 use shkv_net::task::boxed;
 use shkv_server::RedisPasswords;
 use std::path::{Path, PathBuf};
@@ -35,6 +36,7 @@ async fn reload(file: PathBuf, passwords: Arc<RedisPasswords>) {
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
         let result = read(&file, &passwords);
+        member::with(|member| member.note_file("--redis-password-file", result.is_ok()));
         match &result {
             Ok(true) => tracing::info!(target: "shkv::audit", "the Redis passwords of this member were replaced"),
             Err(error) if result != last => tracing::error!(error, "the previous Redis passwords stay in use"),

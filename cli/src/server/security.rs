@@ -7,9 +7,9 @@ use crate::args::{self, Global};
 use crate::cluster::access::{SecretSource, read_text_file};
 use crate::terminal::outcome::CliError;
 use shkv_net::access::{Keyring, Secrets};
-use shkv_net::platform;
 use shkv_net::task::boxed;
 use shkv_net::tls::WebTls;
+use shkv_net::{member, platform};
 use std::net::ToSocketAddrs;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -176,7 +176,11 @@ impl CredentialReload {
                 keyring.close_invalid(platform::unix_time());
             }
             // The secret and the certificate are reloaded independently, so an error in one does not block the other.
-            let errors = [self.reload_secret(), self.reload_certificate()].into_iter().filter_map(Result::err);
+            let results = [("--secret-file", self.reload_secret()), ("--tls-cert", self.reload_certificate())];
+            for (option, result) in &results {
+                member::with(|member| member.note_file(option, result.is_ok()));
+            }
+            let errors = results.into_iter().filter_map(|(_, result)| result.err());
             let error = errors.collect::<Vec<_>>().join("; ");
             if !error.is_empty() && error != last_error {
                 tracing::error!(error, "what was read before stays in use");

@@ -397,6 +397,8 @@ async fn console_shows_folders_and_items_of_collections() {
     let client = cluster.client().await;
     (0..1_000).fold(client.batch(), |batch, number| batch.put(format!("many/{number:03}"), "v")).await.unwrap();
 
+    page.go_to(&cluster, "overview").await;
+    page.wait_for("document.getElementById('service').textContent.includes('Redis 1 client, 0 commands/s')").await;
     page.go_to(&cluster, "data").await;
     page.wait_for_table("rows", json!([["app:"], ["many/"], ["top"]])).await;
     page.go_to(&cluster, "data?prefix=app:").await;

@@ -88,3 +88,18 @@ async fn dropped_keyspace_loses_its_counters() {
     client.drop_keyspace("job").await.unwrap();
     wait_for("the counters are freed", &is_counted, |is_counted| !is_counted).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_has_the_redis_clients_of_other_balancers() {
+    let (_data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
+    let args = ["balancer", "--join", &cluster.addr(), "--listen", "127.0.0.1:0", "--redis", "127.0.0.1:0"];
+    let other = shkv_tests::Server::start(crate::binaries::binary(), &args);
+    let mut redis = crate::redis::Redis::connect_to(other.ready()["redis"].as_str().unwrap());
+    redis.pipeline(&["PING", "PING", "GET"]);
+    let mut http = Http::new(cluster.http());
+    let read = async || http.get("/v1/status").await.expect(200)["redis"].take();
+    let is_current = |all: &serde_json::Value| {
+        all[1].is_null() && all[0]["clients"] == 1 && all[0]["commands"] == 3 && all[0]["errors"] == 1
+    };
+    wait_for("the other balancer is reported once", read, is_current).await;
+}

@@ -153,6 +153,25 @@ fn slow_log_hides_passwords_and_keys_of_others() {
 }
 
 #[test]
+fn unusable_credentials_are_a_warning() {
+    let files = Credentials::new("sesame");
+    std::fs::copy(files.path("secret"), files.path("kept")).unwrap();
+    let (_data, cluster) = files.start();
+    // It has the warnings only from the other process.
+    let args = ["balancer", "--join", &cluster.addr(), "--listen", "127.0.0.1:0", "--secret-file", &files.path("kept")];
+    let balancer = Server::start(binary(), &args);
+    let mut status = Command::new(binary());
+    status.args(["status", "--addr", &balancer.addr(), "--secret-file", &files.path("kept")]);
+    let mut read = || String::from_utf8(status.output().unwrap().stdout).unwrap();
+    std::fs::write(files.path("passwords"), "").unwrap();
+    std::fs::remove_file(files.path("secret")).unwrap();
+    let names = |text: &str, option| text.contains(&format!("{option} cannot be used on Server0"));
+    wait_for_blocking("both are named", &mut read, |it| names(it, "--secret-file") && names(it, "password-file"));
+    std::fs::write(files.path("passwords"), "new").unwrap();
+    wait_for_blocking("one is named", &mut read, |it| names(it, "--secret-file") && !names(it, "password-file"));
+}
+
+#[test]
 fn unusable_password_file_stops_the_start() {
     let files = Credentials::new("\n");
     let secret = files.path("secret");

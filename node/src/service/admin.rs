@@ -59,9 +59,14 @@ pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply)
     let tail = HeartbeatTail::decode(&frame.tail);
     // Below the floor, revoked tokens have another form. Without them no token may be accepted, so the map is ignored.
     let is_below_floor = tail.as_ref().is_some_and(|tail| is_behind(tail.level.cluster, FLOOR));
+    let mut redis_loads = Vec::new();
     if peer.role == Role::Balancer {
         shared.record_heartbeat();
         if let Some(tail) = tail.filter(|_| is_same_cluster && !is_below_floor) {
+            // If all nodes relayed them, the traffic would grow with the third power of the number of members.
+            if shared.replica_view(ShardId::SYSTEM).is_some() {
+                redis_loads = shared.redis_loads.exchange(tail.redis, shared.clock.now());
+            }
             if let Some(keyring) = shared.peers.keyring() {
                 keyring.revoke(tail.revoked); // before the map is set: without a map no token is accepted
             }
@@ -120,6 +125,8 @@ pub fn heartbeat(shared: Arc<Shared>, peer: &Hello, frame: &Frame, reply: Reply)
             is_overloaded: Some(member::with(Member::is_overloaded)),
             client_settings: Some(shared.client_settings.lock().clone()),
             starved_of: member::with(Member::starved_of).map(str::to_owned),
+            unusable_files: member::with(Member::unusable_files),
+            redis_loads,
         };
         reply.done_with(&status, tail.encode().unwrap_or_default().into());
     }));

@@ -289,6 +289,8 @@ pub struct ClusterStatus {
     pub storage: Vec<(NodeId, NodeStorage)>,
     /// The preferred domains, and the round trips between domains.
     pub domains: shkv_proto::message::StatusDomains,
+    /// The Redis clients of all balancers.
+    pub redis_loads: Vec<shkv_proto::message::RedisLoad>,
     /// Whether this balancer has a provisioner.
     pub can_start_nodes: bool,
 }

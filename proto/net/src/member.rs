@@ -7,6 +7,7 @@ use crate::flow_control::FlowControl;
 use crate::memory::{self, Pool};
 use crate::platform;
 use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -79,6 +80,7 @@ pub struct Member {
     pub(crate) flow_control: Mutex<Weak<FlowControl>>,
     /// All its budgets.
     budgets: Mutex<Vec<WeakBudget>>,
+    unusable_files: Mutex<BTreeSet<&'static str>>,
 }
 
 impl Member {
@@ -95,6 +97,7 @@ impl Member {
             admission: Admission::new(limits.open_files),
             flow_control: Mutex::default(),
             budgets,
+            unusable_files: Mutex::default(),
         }
     }
 
@@ -114,6 +117,21 @@ impl Member {
     /// Returns the name of a budget for which requests wait, although it has granted nothing for seconds.
     pub fn starved_of(&self) -> Option<&'static str> {
         self.budgets().iter().find(|budget| budget.stalled_for() >= STARVED_AFTER).map(Budget::name)
+    }
+
+    /// Records whether the file of a command-line option could be used when it was last read.
+    pub fn note_file(&self, option: &'static str, is_usable: bool) {
+        let mut options = self.unusable_files.lock();
+        if is_usable {
+            options.remove(option);
+        } else {
+            options.insert(option);
+        }
+    }
+
+    /// Returns the options whose files could not be used.
+    pub fn unusable_files(&self) -> Vec<String> {
+        self.unusable_files.lock().iter().map(ToString::to_string).collect()
     }
 
     /// Describes the budgets and the lanes that are not empty.

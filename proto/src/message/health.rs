@@ -68,3 +68,16 @@ pub struct ClientSetting {
     /// None if it is not set. Two members have the same value if they share one.
     pub fingerprints: Vec<u64>,
 }
+
+/// The Redis clients of one balancer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct RedisLoad {
+    /// The random id of the balancer's process.
+    pub balancer: u64,
+    /// Number of open connections.
+    pub clients: u64,
+    /// Number of commands that it has answered since its start.
+    pub commands: u64,
+    /// How many of those had an error.
+    pub errors: u64,
+}

@@ -3,13 +3,15 @@
 use shkv_proto::access::AccessId;
 use shkv_proto::message::{
     DomainRoundTrip, HeartbeatLevel, LeaderPlacement, LevelDone, Listener, ListenerKind, ListenerTls, MemberLevels,
-    NodeLoad, NodeNotice, NodeStorage, Problem, StatusListeners, StatusProblems,
+    NodeLoad, NodeNotice, NodeStorage, Problem, RedisLoad, StatusListeners, StatusProblems,
 };
 use shkv_proto::tail::{HeartbeatDoneTail, HeartbeatTail, StatusTail};
 use shkv_proto::{KeyspaceId, NodeId};
 
 /// A part that a later release appends.
 const LATER_PART: &[u8] = b"\x0bsome future";
+
+const REDIS_LOAD: RedisLoad = RedisLoad { balancer: 9, clients: 2, commands: 30, errors: 4 };
 
 #[test]
 fn status_tail_of_each_release_is_decoded() {
@@ -61,11 +63,18 @@ fn status_tail_keeps_the_place_of_empty_parts() {
 
 #[test]
 fn heartbeat_tail_keeps_the_released_bytes() {
-    let tail =
-        HeartbeatTail { level: HeartbeatLevel { cluster: 7 }, revoked: vec![AccessId(0), AccessId(7)], quotas: None };
+    let tail = HeartbeatTail {
+        level: HeartbeatLevel { cluster: 7 },
+        revoked: vec![AccessId(0), AccessId(7)],
+        quotas: None,
+        redis: None,
+    };
     assert_eq!(HeartbeatTail::decode(&[]), None);
-    assert_eq!(tail.encode().unwrap(), [7, 2, 0, 7, 0]);
-    assert_eq!(HeartbeatTail::decode(&[&[7, 2, 0, 7, 0], LATER_PART].concat()), Some(tail));
+    assert_eq!(HeartbeatTail::decode(&[7, 2, 0, 7, 0]), Some(tail.clone()));
+    let tail = HeartbeatTail { redis: Some(REDIS_LOAD), ..tail };
+    let bytes = [7, 2, 0, 7, 0, 1, 9, 2, 30, 4];
+    assert_eq!(tail.encode().unwrap(), bytes);
+    assert_eq!(HeartbeatTail::decode(&[&bytes, LATER_PART].concat()), Some(tail));
 }
 
 #[test]
@@ -97,8 +106,14 @@ fn heartbeat_response_tail_keeps_the_released_bytes() {
         let percents =
             tail.capacity.map(|it| (it.total_percent, it.spare_percent, it.thread_percent, it.disk_wait_percent));
         assert_eq!(percents, (capacity.len() > 1).then_some((200, 150, 30, 4)));
-        assert_eq!(tail.encode().unwrap(), [&bytes[..], &[0]].concat());
-        let starved = HeartbeatDoneTail::decode(&[&bytes[..], &[1, 1, b'm'], LATER_PART].concat());
-        assert_eq!(starved, HeartbeatDoneTail { starved_of: Some("m".into()), ..tail });
+        assert_eq!(tail.encode().unwrap(), [&bytes[..], &[0, 0, 0]].concat());
+        let level_8 = [1, 1, b'm', 1, 1, b'f', 1, 9, 2, 30, 4];
+        let expected = HeartbeatDoneTail {
+            starved_of: Some("m".into()),
+            unusable_files: vec!["f".into()],
+            redis_loads: vec![REDIS_LOAD],
+            ..tail
+        };
+        assert_eq!(HeartbeatDoneTail::decode(&[&bytes[..], &level_8, LATER_PART].concat()), expected);
     }
 }

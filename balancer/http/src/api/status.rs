@@ -24,7 +24,7 @@ pub(super) const ROUTES: &[Route] = &[
         .response(r#"{"shards":[{"id":1,"keyspace":"default","part":{},"leader":null,"changes":7,"rows":null,"bytes":null,"replicas":[{"id":1,"node":null,"role":"voter|learner|leaving","entries_behind":null}]}]}"#),
     route!(Native, GET, "/v1/status", Token, status)
         .doc("Returns a summary of the cluster's state", &[200])
-        .response(r#"{"cluster":"8e8c2dbc965c25bf3584fe3af96e0c00","epoch":7,"level":3,"well":false,"problems":[{"kind":"behind","text":"Server1 is catching up: wait before you stop another member"}],"warnings":[{"kind":"domain_loss","text":"the loss of the domain east would stop 9 of 9 shards"}],"ready":true,"lacks":{"map_missing":false,"shards_without_leader":[1],"shards_without_majority":[1],"nodes_silent":["Server1"]},"trouble":null,"may":{"administer":true,"add_nodes":true,"rows":null},"controller":null,"node":null,"foreign":[{"cluster":"8e8c2dbc965c25bf3584fe3af96e0c00","name":"Server1","addr":"127.0.0.1:7401"}],"restores":[{"keyspace":"default","moment":"2026-04-01T12:00:00.000Z"}],"keyspaces":[{"name":"default","replicas":3,"shards":8,"history_ms??":600000,"history_start_ms??":1766240000000,"snapshots??":1}],"resharding":[{"name":"users","shards":8,"resharding":null}],"nodes":3,"shards":9}"#),
+        .response(r#"{"cluster":"8e8c2dbc965c25bf3584fe3af96e0c00","epoch":7,"level":3,"well":false,"problems":[{"kind":"behind","text":"Server1 is catching up: wait before you stop another member"}],"warnings":[{"kind":"domain_loss","text":"the loss of the domain east would stop 9 of 9 shards"}],"ready":true,"lacks":{"map_missing":false,"shards_without_leader":[1],"shards_without_majority":[1],"nodes_silent":["Server1"]},"trouble":null,"may":{"administer":true,"add_nodes":true,"rows":null},"controller":null,"node":null,"foreign":[{"cluster":"8e8c2dbc965c25bf3584fe3af96e0c00","name":"Server1","addr":"127.0.0.1:7401"}],"restores":[{"keyspace":"default","moment":"2026-04-01T12:00:00.000Z"}],"keyspaces":[{"name":"default","replicas":3,"shards":8,"history_ms??":600000,"history_start_ms??":1766240000000,"snapshots??":1}],"resharding":[{"name":"users","shards":8,"resharding":null}],"redis":[{"balancer":"3584fe3af96e0c00","clients":2,"commands":900,"errors":1}],"nodes":3,"shards":9}"#),
     route!(Native, GET, "/v1/history", Token, history)
         .doc("Returns request rates and latencies of the last hour, and recent events", &[200])
         .response(r#"{"every_s":10,"samples":[{"unix_s":1766240000,"reads":{"per_s":0.5,"p99_ms":null,"failed_per_s":0.5},"writes":{"per_s":0.5,"p99_ms":null,"failed_per_s":0.5},"nodes_up":3,"memory_rows_bytes":0,"disk_free_bytes":null}],"events":[{"unix_s":1766240000,"text":"node Server1 has joined"}]}"#),
@@ -169,6 +169,10 @@ async fn status(State(front): State<Front>, caller: Option<Extension<Caller>>) -
         }).collect::<Vec<_>>(),
         "keyspaces": keyspaces::keyspaces_json(map, &status),
         "resharding": keyspaces::reshards_json(&front),
+        "redis": status.redis_loads.iter().map(|load| json!({
+            "balancer": format!("{:016x}", load.balancer), "clients": load.clients, "commands": load.commands,
+            "errors": load.errors,
+        })).collect::<Vec<_>>(),
         "nodes": map.nodes.len(),
         "shards": map.shards.iter().filter(|shard| !map.is_retired(shard)).count(),
     }))

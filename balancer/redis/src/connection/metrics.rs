@@ -6,9 +6,20 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
-use shkv_proto::message::ListenerKind;
-use std::sync::Weak;
+use shkv_proto::message::{ListenerKind, RedisLoad};
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+
+impl Server {
+    /// Returns a function that reads the totals of its clients, without the id of the balancer.
+    pub fn load_source(self: &Arc<Self>) -> impl Fn() -> Option<RedisLoad> + Send + Sync + use<> {
+        let server = Arc::downgrade(self);
+        move || {
+            let server = server.upgrade()?;
+            Some(RedisLoad { clients: server.clients.count() as u64, ..server.stats.by_command.load() })
+        }
+    }
+}
 
 /// The reference is weak, because the server holds the balancer, which holds this.
 #[derive(Debug)]

@@ -8,7 +8,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
-use shkv_proto::message::LATENCY_BOUNDS_US;
+use shkv_proto::message::{LATENCY_BOUNDS_US, RedisLoad};
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -100,6 +100,16 @@ impl CommandCounters {
         let code = error_code(text);
         let code = if errors.len() < CODES_MAX || errors.contains_key(code) { code } else { OTHER_CODE };
         *errors.entry(code.to_owned()).or_default() += 1;
+    }
+
+    /// Returns the numbers of all commands and of their errors.
+    pub(crate) fn load(&self) -> RedisLoad {
+        let mut load = RedisLoad::default();
+        for totals in self.by_command.iter().map(Counters::totals) {
+            load.commands += totals.calls + totals.rejected;
+            load.errors += totals.failed + totals.rejected;
+        }
+        load
     }
 
     /// Resets the figures of INFO, but not the metrics.

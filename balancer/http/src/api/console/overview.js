@@ -42,20 +42,19 @@ const showEvents = events => {
   });
 };
 
-// Shows the Redis listener of this member, and the age of the backup.
+// Shows the Redis clients of all balancers, and the age of the backup.
 const showService = (cluster, before) => {
   const series = name => cluster.metrics.get("shkv_balancer_" + name) ?? [];
   const seconds = (cluster.readAt - before?.readAt) / 1000;
-  const rate = name => {
-    const growth = growthOf("shkv_balancer_" + name, cluster.metrics, before?.metrics ?? new Map());
-    return formatCount(sumOf(growth.map(it => it.value)) / seconds);
-  };
-  const [[master], [clients], [backup]] = ["redis_master", "redis_clients", "backup_age_seconds"].map(series);
-  const load = clients && `${plural(clients.value, "client")}, ${rate("redis_commands_total")} commands/s, `
-    + `${rate("redis_errors_total")} errors/s`;
+  const { redis } = cluster.status;
+  const earlier = new Map(before?.status.redis.map(it => [it.balancer, it]));
+  const growth = (now, name) => Math.max(0, now[name] - (earlier.get(now.balancer) ?? now)[name]);
+  const rate = name => formatCount(sumOf(redis.map(it => growth(it, name))) / seconds);
+  const [[master], [backup]] = ["redis_master", "backup_age_seconds"].map(series);
+  const clients = plural(sumOf(redis.map(it => it.clients)), "client");
   const facts = [
     master && ["Redis master", master.labels.addr],
-    clients && ["Redis at this member", load],
+    redis.length && ["Redis", `${clients}, ${rate("commands")} commands/s, ${rate("errors")} errors/s`],
     series("overloaded")[0]?.value && ["Load", "this member is overloaded", "bad"],
     ["Last backup", backup ? `${formatDuration(1000 * Math.ceil(backup.value))} ago` : "none"],
   ].filter(Boolean).map(([id, text, kind = ""]) => ({ id, text, kind }));
