@@ -1,4 +1,5 @@
 # Alert rules for Prometheus: `rule_files: [alerts.yaml]`. The steps for each alert are in docs/operate/monitoring.md.
+# Each range has at least two samples with the default scrape interval, one minute.
 groups:
   - name: shkv
     rules:
@@ -87,7 +88,7 @@ groups:
           summary: 'the last moment of a backup is {{ $value | humanizeDuration }} old'
           description: 'Look at the output of `shkv backup`, and start it again if it has ended.'
       - alert: ShkvRedisErrors
-        expr: sum by (code) (rate(shkv_balancer_redis_errors_total{code=~"OOM|TRYAGAIN|UNKNOWN"}[1m])) > 0
+        expr: sum by (code) (rate(shkv_balancer_redis_errors_total{code=~"OOM|TRYAGAIN|UNKNOWN"}[3m])) > 0
         for: 5m
         labels: {severity: critical}
         annotations:

@@ -2,6 +2,7 @@
 //! so that it is linked once, and so that tests that mostly wait run next to those that compute.
 
 mod admission;
+mod alerts;
 mod awaited_restore;
 mod backup;
 mod backup_compaction;
