@@ -247,11 +247,14 @@ fn production_page_leads_through_its_drill() {
     let mut members = Vec::from_iter(std::thread::scope(|scope| {
         [0, 1, 2].map(|machine| scope.spawn(move || start(machine))).map(|member| member.join().unwrap())
     }));
-    assert!(run(0, check).ends_with("6379\nOK\n"));
+    assert!(run(0, check).ends_with("6379\nPONG\n"));
 
     let shell = check.lines().next().unwrap();
+    let can_migrate = || run(0, &format!("{shell}\nredis-cli -h a dbsize")) == "0\n";
+    assert!(can_migrate());
     let backup = backup.strip_suffix("systemctl enable --now shkv-backup.timer\n").unwrap();
-    run(0, &backup.replace("systemctl start shkv-backup", &start_of("shkv-backup.service")));
+    let backup = backup.replace("systemctl start shkv-backup", &start_of("shkv-backup.service"));
+    run(0, &format!("{shell}\n{backup}"));
     let scrape = r#"curl -sSf --cacert cluster.pem -u "me:$(cat prometheus.token)" https://c:8080/metrics"#;
     assert!(run(0, &format!("{shell}\n{monitoring}{scrape}")).contains("shkv_balancer_redis_clients"));
 
@@ -259,6 +262,7 @@ fn production_page_leads_through_its_drill() {
     members.remove(1).kill();
     members.push(machines.serve(1, &serve));
     assert_eq!(run(0, &format!("{shell}\n{drill}")).matches("passed").count(), 2);
+    assert!(can_migrate());
     assert!(run(0, &format!("{shell}\n{}", loss.replace("/var/tmp/", "./"))).contains("\npassed\n"));
 }
 
