@@ -21,7 +21,7 @@ use shkv_proto::{ClusterId, Epoch, Frame, Header, Kind, Map, NodeId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -147,12 +147,15 @@ pub(crate) async fn find(
         answers,
     };
     let (registration_sender, mut registrations) = mpsc::channel(REGISTRATIONS_MAX);
-    let accepting = pre_bootstrap::accept_registrations(listener, None, keyring, registration_sender);
+    let obstacle = watch::Sender::default();
+    let accepting =
+        pre_bootstrap::accept_registrations(listener, None, keyring, registration_sender, obstacle.subscribe());
     tokio::pin!(accepting);
     let expects_registrations = expect > 0 || addrs.is_empty();
     let mut until = Instant::now() + if expects_registrations { REGISTER_TIME_MAX } else { FIND_TIME_MAX };
     let mut probed: BTreeSet<String> = search.unanswered.keys().cloned().collect();
     while !search.is_complete() {
+        obstacle.send_replace(search.obstacle());
         tokio::select! { // cancel-safe: `accepting` is pinned and resumes; the other arms lose nothing
             biased;
             () = &mut accepting => {}
@@ -368,6 +371,11 @@ impl Search {
     pub(crate) fn missing(&self) -> String {
         let missing: Vec<String> = self.unanswered.iter().map(|(addr, error)| format!("{addr} ({error})")).collect();
         missing.join(", ")
+    }
+
+    /// Describes what the search waits for, to clients. Empty if all addresses have answered.
+    pub(crate) fn obstacle(&self) -> String {
+        if self.unanswered.is_empty() { String::new() } else { format!("it waits for {}", self.missing()) }
     }
 
     /// Passes the addresses of the nodes to `cluster`.

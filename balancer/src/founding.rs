@@ -27,7 +27,7 @@ use shkv_proto::{ClusterId, Epoch, Frame, Header, Kind, NodeId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -60,7 +60,9 @@ pub(crate) async fn wait_for_all(
     }
     let (registration_sender, mut registrations) = mpsc::channel(REGISTRATIONS_MAX);
     let offer = pre_bootstrap::Offer::of(own, config.awaits_restore);
-    let accepting = pre_bootstrap::accept_registrations(listener, Some(offer), keyring, registration_sender);
+    let obstacle = watch::Sender::default();
+    let accepting =
+        pre_bootstrap::accept_registrations(listener, Some(offer), keyring, registration_sender, obstacle.subscribe());
     tokio::pin!(accepting);
     let mut registered = BTreeSet::from([own.advertised_addr.clone()]);
     let mut reports = Reports::new();
@@ -95,6 +97,7 @@ pub(crate) async fn wait_for_all(
                     next_log_at = now + LOG_EVERY;
                     tracing::warn!("this member is in no cluster yet, and waits: {reason}");
                 }
+                obstacle.send_replace(reason);
             }
         }
     }

@@ -19,7 +19,7 @@ use shkv_net::task::boxed;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -71,7 +71,9 @@ pub(crate) async fn find(
     let (registration_sender, mut registrations) = mpsc::channel(REGISTRATIONS_MAX);
     // A member that may create a cluster alone must not be part of another creation.
     let offered = (!config.creates_alone).then(|| Offer::of(own, config.awaits_restore));
-    let accepting = pre_bootstrap::accept_registrations(listener, offered, keyring, registration_sender);
+    let obstacle = watch::Sender::default();
+    let accepting =
+        pre_bootstrap::accept_registrations(listener, offered, keyring, registration_sender, obstacle.subscribe());
     tokio::pin!(accepting);
     let mut answered = BTreeSet::new();
     let started = Instant::now();
@@ -87,6 +89,7 @@ pub(crate) async fn find(
         {
             return search;
         }
+        obstacle.send_replace(search.obstacle());
         if now >= next_log_at {
             next_log_at = now + LOG_EVERY;
             tracing::warn!("this member is in no cluster yet, and waits for one that is: {}", search.missing());

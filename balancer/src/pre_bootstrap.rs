@@ -15,7 +15,7 @@ use shkv_proto::message::{AWAITS_RESTORE_TAIL, BuildInfo, Failure, Hello, Join, 
 use shkv_proto::{ClusterId, Frame, Kind, Map, codec};
 use std::sync::Arc;
 use tokio::io::AsyncWriteExt;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, watch};
 
 /// Maximum number of concurrent connections.
 const CONNECTIONS_MAX: usize = 2_000;
@@ -37,12 +37,13 @@ impl Offer {
 }
 
 /// Accepts connections and sends the addresses of nodes that register to `registrations`. Runs until it is dropped,
-/// which closes the connections that it has accepted.
+/// which closes the connections that it has accepted. Clients get `obstacle`, which it waits for, with their error.
 pub(crate) async fn accept_registrations(
     listener: &TcpListener,
     offered: Option<Offer>,
     keyring: Option<&Arc<Keyring>>,
     registrations: mpsc::Sender<String>,
+    obstacle: watch::Receiver<String>,
 ) {
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let mut serving = tokio::task::JoinSet::new();
@@ -51,9 +52,10 @@ pub(crate) async fn accept_registrations(
         let (stream, permit) = admission::accept(listener, permits.clone().acquire_owned(), report).await;
         let registrations = registrations.clone();
         let keyring = keyring.cloned();
+        let obstacle = obstacle.clone();
         let offered = offered.clone();
         serving.spawn(boxed(async move {
-            serve(stream, offered, keyring.as_ref(), &registrations).await;
+            serve(stream, offered, keyring.as_ref(), &registrations, &obstacle).await;
             drop(permit);
         }));
         while serving.try_join_next().is_some() {}
@@ -65,6 +67,7 @@ async fn serve(
     offered: Option<Offer>,
     keyring: Option<&Arc<Keyring>>,
     registrations: &mpsc::Sender<String>,
+    obstacle: &watch::Receiver<String>,
 ) {
     let welcome = |hello: &Hello, _: &BuildInfo| {
         let version = hello.common_version()?;
@@ -86,7 +89,10 @@ async fn serve(
             let map = Map { nodes: vec![node.clone()], ..Map::empty(ClusterId(0)) };
             (Kind::Done, codec::encode(&MapDone { map, leaders: vec![] }))
         } else {
-            let text = "the balancer is looking for its cluster".to_owned();
+            let text = match obstacle.borrow().as_str() {
+                "" => "the balancer is looking for its cluster".to_owned(),
+                obstacle => format!("the balancer is looking for its cluster: {obstacle}"),
+            };
             (Kind::Failed, codec::encode(&Failure::Busy { retry_after_ms: RETRY_MS, text }))
         };
         let Ok(head) = head else { return };

@@ -154,7 +154,10 @@ async fn wait_until_healthy(
                 Ok(Some(Obstacle::Permanent(text))) => return Err(CliError::Client(Error::Unavailable { text })),
                 Ok(Some(Obstacle::Temporary(text))) => Some(text),
                 Ok(None) => None,
-                Err(CliError::NoServer(text)) => Some(text),
+                // The others may run, so the usual advice to start a new cluster would be wrong.
+                Err(CliError::NoServer(_)) => {
+                    Some(format!("no server listens at {}; start that member, or correct --addr", member.addr[0]))
+                }
                 Err(CliError::Client(error @ (Error::Unavailable { .. } | Error::Unknown { .. }))) => {
                     Some(error.to_string())
                 }

@@ -81,8 +81,12 @@ impl From<Error> for CliError {
 impl CliError {
     /// Converts an error from connecting. Adds advice if the connection was refused.
     pub fn of_connecting(error: Error) -> Self {
+        // A starting member can quote the same error, but not directly after an address.
+        let is_refused = |text: &str| {
+            text.split_once(": ").is_some_and(|(_, cause)| cause.starts_with("Connection refused (os error"))
+        };
         match error {
-            Error::Unavailable { text } if text.contains("refused (os error") => Self::NoServer(format!(
+            Error::Unavailable { text } if is_refused(&text) => Self::NoServer(format!(
                 "no server listens there ({text}); start a cluster with `shkv up`, or set its address with --addr or SHKV_ADDR"
             )),
             error => Self::Client(error),
@@ -291,5 +295,7 @@ mod tests {
         let text = "127.0.0.1:7400: Connection refused (os error 111)".to_owned();
         let json = CliError::of_connecting(Error::Unavailable { text }).text();
         assert!(json.contains("shkv up") && json.contains("127.0.0.1:7400") && json.contains("SHKV_ADDR"), "{json}");
+        let text = "the balancer is looking for its cluster: it waits for b:1 (Connection refused (os error 111))";
+        assert!(matches!(CliError::of_connecting(Error::Unavailable { text: text.into() }), CliError::Client(_)));
     }
 }

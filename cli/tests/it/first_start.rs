@@ -67,6 +67,23 @@ async fn new_cluster_has_all_members_and_their_domains() {
     assert!(!servers[0].stderr().contains("second cluster"));
 }
 
+#[test]
+fn wait_names_the_missing_member() {
+    let folder = tempfile::tempdir().unwrap();
+    let [a, b] = ["a", "b"].map(|name| Member::new(folder.path(), name));
+    let flags = format!("--bootstrap-all --join {},{}", a.addr, b.addr);
+    let starting = a.spawn(&flags);
+    let wait = |addrs: &str| {
+        let args = ["status", "--wait=1ms", "--timeout=500ms", "--addr", addrs];
+        String::from_utf8(std::process::Command::new(binary()).args(args).output().unwrap().stderr).unwrap()
+    };
+    let cause = format!("a new cluster needs every member in --join; missing: {}", b.addr);
+    wait_for_blocking("the cause is named", || wait(&a.addr), |text| text.contains(&cause));
+    let text = wait(&format!("{},{}", b.addr, a.addr));
+    assert!(text.contains(&format!("no server listens at {}", b.addr)) && !text.contains("shkv up"), "{text}");
+    let _servers = [b.spawn(&flags), starting].map(|thread| thread.join().unwrap());
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_that_lists_others_creates_no_cluster_alone() {
     let folder = tempfile::tempdir().unwrap();
