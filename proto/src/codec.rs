@@ -4,12 +4,19 @@
 //! overflow the stack, and must not contain sequences of zero-sized elements, because a small message could then claim billions of them.
 //! Enums and structs are append-only, because bincode encodes a variant as its index and a field by its position.
 
-use crate::limits::HEAD_BYTES_MAX;
+use crate::limits::{HEAD_BYTES_MAX, LARGE_BATCH_OPS_MAX};
 use bincode::config::{Configuration, Limit, LittleEndian, Varint};
 use serde::{Serialize, Serializer, de::DeserializeOwned};
 
-const CONFIG: Configuration<LittleEndian, Varint, Limit<HEAD_BYTES_MAX>> =
-    bincode::config::standard().with_limit::<HEAD_BYTES_MAX>();
+/// Maximum size of the numbers, lengths and variants of a batch's operation, each at the full width of its type.
+const OP_NUMBER_BYTES_MAX: usize = 40;
+/// The decoder's limit, which bounds the memory of a result. It counts numbers at their full width, whereas the encoder
+/// counts the few bytes that they take in a head. So it has room for the largest batch's numbers.
+const DECODED_BYTES_MAX: usize = HEAD_BYTES_MAX + LARGE_BATCH_OPS_MAX * OP_NUMBER_BYTES_MAX;
+/// The decoder's limit before [`crate::Feature::FullHeads`], less what a coordinator adds to a batch.
+const NARROW_BYTES_MAX: usize = HEAD_BYTES_MAX - (64 << 10);
+
+const CONFIG: Configuration<LittleEndian, Varint, Limit<DECODED_BYTES_MAX>> = bincode::config::standard().with_limit();
 
 /// Error of encoding or decoding a value.
 #[derive(Debug, thiserror::Error)]
@@ -36,11 +43,15 @@ pub enum CodecError {
 /// # Errors
 /// [`CodecError::TooLarge`] above [`HEAD_BYTES_MAX`]; `out` is then unchanged.
 pub fn encode_into<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) -> Result<(), CodecError> {
+    encode_within(value, HEAD_BYTES_MAX, out)
+}
+
+fn encode_within<T: Serialize + ?Sized>(value: &T, bytes_max: usize, out: &mut Vec<u8>) -> Result<(), CodecError> {
     let before = out.len();
     let written = bincode::serde::encode_into_std_write(value, out, CONFIG)
         .map_err(|error| CodecError::Malformed(error.to_string()));
     match written {
-        Ok(bytes) if bytes > HEAD_BYTES_MAX => {
+        Ok(bytes) if bytes > bytes_max => {
             out.truncate(before);
             Err(CodecError::TooLarge { bytes })
         }
@@ -50,6 +61,16 @@ pub fn encode_into<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) -> Resul
             Err(error)
         }
     }
+}
+
+/// Like [`encode`], for a stored record that may contain a whole head as bytes.
+///
+/// # Errors
+/// [`CodecError::TooLarge`] above the decoder's limit.
+pub fn encode_record<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, CodecError> {
+    let mut out = Vec::with_capacity(64);
+    encode_within(value, DECODED_BYTES_MAX, &mut out)?;
+    Ok(out)
 }
 
 /// Returns the encoding of `value`.
@@ -116,6 +137,12 @@ pub fn decode_borrowed<'a, T: serde::Deserialize<'a>>(bytes: &'a [u8]) -> Result
 /// [`CodecError::Malformed`].
 pub fn decode_borrowed_prefix<'a, T: serde::Deserialize<'a>>(bytes: &'a [u8]) -> Result<(T, usize), CodecError> {
     bincode::serde::borrow_decode_from_slice(bytes, CONFIG).map_err(|error| CodecError::Malformed(error.to_string()))
+}
+
+/// Returns whether a member without [`Feature::FullHeads`](crate::Feature::FullHeads) can decode a head.
+#[must_use]
+pub fn is_narrow<'a, T: serde::Deserialize<'a>>(bytes: &'a [u8]) -> bool {
+    bincode::serde::borrow_decode_from_slice::<T, _>(bytes, CONFIG.with_limit::<NARROW_BYTES_MAX>()).is_ok()
 }
 
 fn check_consumed<T>(value: T, used: usize, bytes: &[u8]) -> Result<T, CodecError> {

@@ -48,6 +48,8 @@ pub enum Feature {
     TimedPatches,
     /// A new cluster can wait for its restore, with shards that start closed.
     RestoreWait,
+    /// Members decode each batch whose head is within its limit, however many numbers it has.
+    FullHeads,
 }
 
 impl Feature {
@@ -66,7 +68,8 @@ impl Feature {
             | Self::LockQueues
             | Self::RepeatedExpiry
             | Self::TimedPatches
-            | Self::RestoreWait => 8,
+            | Self::RestoreWait
+            | Self::FullHeads => 8,
         }
     }
 

@@ -4,7 +4,7 @@ use super::RequestOptions;
 use crate::token::Consistency;
 use bytes::Bytes;
 use shkv_proto::codec::CodecError;
-use shkv_proto::limits::BATCH_BYTES_MAX;
+use shkv_proto::limits::LARGE_BATCH_BYTES_MAX;
 use shkv_proto::message::{self, BatchOp, Failure, RefusalCode, RetryId, Scan};
 use shkv_proto::route::Routes;
 use shkv_proto::{Frame, Header, KeyspaceId, Kind, ShardId};
@@ -86,7 +86,7 @@ impl<'a> Request<'a> {
         if !frame.fits() {
             // The server would close the connection, and all requests in flight on it would fail.
             return Err(too_large(format!(
-                "the batch is {} bytes; the limit is {BATCH_BYTES_MAX}",
+                "the batch is {} bytes; the limit is {LARGE_BATCH_BYTES_MAX}",
                 frame.wire_bytes()
             )));
         }

@@ -201,8 +201,13 @@ pub fn scope_with_ranges(kind: WriteKind, head: &[u8], keyspace: KeyspaceId, par
 /// Checks that a write has only operations which all members of a cluster with this level can apply.
 ///
 /// # Errors
-/// [`Failure::Busy`], because the sender may have learned of a higher level first.
+/// [`Failure::Busy`], because the sender may have learned of a higher level first; a refusal if the batch is too large.
 pub fn check_level(kind: WriteKind, head: &[u8], level: u32) -> Result<(), Failure> {
+    if kind == WriteKind::Batch && !Feature::FullHeads.is_in(level) && !codec::is_narrow::<Batch<'_>>(head) {
+        let needed = Feature::FullHeads.level();
+        let text = format!("a batch with this many keys needs feature level {needed}; the cluster has {level}");
+        return Err(Failure::refusal(RefusalCode::BatchLimits, text));
+    }
     if Feature::Barriers.is_in(level) {
         return Ok(());
     }

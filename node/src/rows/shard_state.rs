@@ -175,7 +175,7 @@ impl ShardState {
     pub fn encode(&self) -> Result<Vec<u8>, codec::CodecError> {
         let mut out = vec![FORMAT];
         let mut result = Ok(());
-        let mut put = |record: &Record<'_>, tail: &[u8]| match codec::encode(record) {
+        let mut put = |record: &Record<'_>, tail: &[u8]| match codec::encode_record(record) {
             Ok(head) => write_item(&mut out, 0, &head, tail),
             Err(error) => result = Err(error),
         };

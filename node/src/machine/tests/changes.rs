@@ -258,3 +258,23 @@ fn timed_patch_replaces_the_expiry() {
     clock(&mut view, 1_020);
     assert_eq!((get(&view, b"a"), get(&view, b"b")), (None, Some((4, b"new".to_vec()))));
 }
+
+#[test]
+fn batch_that_the_encoder_accepts_is_decoded() {
+    use shkv_proto::limits::{HEAD_BYTES_MAX, LARGE_BATCH_OPS_MAX};
+    // These have the most numbers, and the fewest bytes for them.
+    const OP_BYTES: usize = 7;
+    let key_bytes = HEAD_BYTES_MAX / LARGE_BATCH_OPS_MAX - OP_BYTES;
+    let keys = Vec::from_iter((0..LARGE_BATCH_OPS_MAX).map(|number| format!("{number:0key_bytes$}")));
+    let ops = keys.iter().map(|key| BatchOp::PutUntil {
+        key: key.as_bytes(),
+        value_bytes: 0,
+        condition: Condition::Version(1),
+        expiry: Expiry::At { unix_ms: 1 },
+    });
+    let head = batch(ops.collect(), None);
+    assert!(head.len() > HEAD_BYTES_MAX - LARGE_BATCH_OPS_MAX);
+    assert!(check(WriteKind::Batch, &head, b"", |_, _| Ok(())).is_ok());
+    assert!(check_level(WriteKind::Batch, &head, Feature::FullHeads.level()).is_ok());
+    assert!(check_level(WriteKind::Batch, &head, Feature::FullHeads.level() - 1).is_err());
+}
