@@ -8,6 +8,7 @@ pub mod addr;
 pub mod admission;
 pub mod agreed_time;
 pub mod budget;
+pub mod cache;
 pub mod call;
 pub mod cork;
 pub mod direct;

@@ -38,6 +38,8 @@ impl Scale {
 pub struct Limits {
     /// The sum of the usual [pools](Pool).
     pub memory_bytes: usize,
+    /// What a large machine could add to the default budget. Only [a cache](memory::page_cache_bytes) uses it.
+    pub spare_bytes: usize,
     /// The maximum number of file descriptors.
     pub open_files: usize,
     /// Of the pools.
@@ -52,8 +54,11 @@ impl Limits {
     /// Returns the limits of a real member with this budget, or with the default for its machine.
     #[must_use]
     pub fn usual(memory_bytes: Option<usize>) -> Self {
+        let (memory_bytes, spare_bytes) =
+            memory_bytes.map_or_else(|| memory::default_budget_bytes(memory::limit_bytes()), |bytes| (bytes, 0));
         Self {
-            memory_bytes: memory_bytes.unwrap_or_else(memory::default_budget_bytes),
+            memory_bytes,
+            spare_bytes,
             open_files: platform::open_files_max(),
             pools: Scale::Usual,
             windows: Scale::Usual,

@@ -74,9 +74,9 @@ pools! {
     /// Cached Redis scripts.
     RedisScripts "Redis scripts": 7, 64, 256;
     /// Cached pages of Redis collections.
-    RedisPages "pages of Redis collections": 4, 32, 64;
+    RedisPages "pages of Redis collections": 4, 256, 64;
     /// etcd requests and responses.
-    Etcd "etcd calls": 48, 992, 3_072;
+    Etcd "etcd calls": 48, 768, 3_072;
 }
 
 impl Pool {
@@ -106,10 +106,20 @@ impl Pool {
     }
 }
 
-/// Returns the budget of a member without `--balancer-memory-bytes`.
-pub(crate) fn default_budget_bytes() -> usize {
-    let share = limit_bytes().map_or(u64::MAX, |limit| limit / LIMIT_DIVISOR);
-    usize::try_from(share).unwrap_or(usize::MAX).clamp(BUDGET_BYTES_MIN, BUDGET_BYTES_USUAL)
+/// Returns the budget of a member without `--balancer-memory-bytes` that may use this much memory, and the bytes by
+/// which its share of that memory is larger.
+pub(crate) fn default_budget_bytes(limit_bytes: Option<u64>) -> (usize, usize) {
+    let share = limit_bytes.and_then(|limit| usize::try_from(limit / LIMIT_DIVISOR).ok()).unwrap_or(BUDGET_BYTES_USUAL);
+    let budget = share.clamp(BUDGET_BYTES_MIN, BUDGET_BYTES_USUAL);
+    (budget, share.saturating_sub(budget))
+}
+
+/// Returns the size of the cache of Redis pages. It equals [`Pool::RedisPages`], but continues to grow with the
+/// machine where the default budget ends.
+#[must_use]
+pub fn page_cache_bytes() -> usize {
+    let limits = member::limits();
+    Pool::RedisPages.bytes_with(Limits { memory_bytes: limits.memory_bytes + limits.spare_bytes, ..limits })
 }
 
 /// Returns the memory that this process may use: that of the machine, or the limit of its control group.
@@ -147,6 +157,15 @@ mod tests {
         assert_eq!(Pool::Responses.bytes_of(BUDGET_BYTES_MIN), 16 << 20);
         assert_eq!(Pool::Responses.bytes_of(BUDGET_BYTES_USUAL), 256 << 20);
         assert_eq!(Pool::Responses.bytes_of(BUDGET_BYTES_MIN.midpoint(BUDGET_BYTES_USUAL)), 136 << 20);
+    }
+
+    #[test]
+    fn cache_of_pages_follows_the_machine() {
+        let cache_mib = |machine_gib: u64| {
+            let (budget_bytes, spare_bytes) = default_budget_bytes(Some(machine_gib << 30));
+            Pool::RedisPages.bytes_of(budget_bytes + spare_bytes) >> 20
+        };
+        assert_eq!([1, 8, 64].map(cache_mib), [10, 256, 2_219]);
     }
 
     #[test]

@@ -148,6 +148,7 @@ impl Simulator {
         };
         member::start(Limits {
             memory_bytes: BUDGET_BYTES_USUAL,
+            spare_bytes: 0,
             open_files: OPEN_FILES,
             pools: self.pools.unwrap_or_else(|| draw(1)),
             windows: self.windows.unwrap_or_else(|| draw(2)),

@@ -2,8 +2,7 @@
 
 use crate::resp::reply::Reply;
 use bytes::Bytes;
-use indexmap::IndexMap;
-use parking_lot::Mutex;
+use shkv_net::cache::Cache;
 use shkv_net::memory::Pool;
 use std::fmt;
 use std::sync::Arc;
@@ -130,46 +129,32 @@ fn has_no_writes_flag(shebang: &str) -> Result<bool, Reply> {
     Ok(no_writes)
 }
 
-/// The scripts that clients have sent to this balancer. When it is full, the half that was used least recently is evicted.
-#[derive(Default, Debug)]
-pub(crate) struct ScriptCache(Mutex<Entries>);
+/// The scripts that clients have sent to this balancer.
+#[derive(Debug)]
+pub(crate) struct ScriptCache(Cache<Digest, Arc<Script>>);
 
-#[derive(Default, Debug)]
-struct Entries {
-    /// Each script with the value of `uses` at its last use.
-    scripts: IndexMap<Digest, (Arc<Script>, u64)>,
-    bytes: usize,
-    uses: u64,
+impl Default for ScriptCache {
+    fn default() -> Self {
+        Self(Cache::new(Pool::RedisScripts.bytes()))
+    }
 }
 
 impl ScriptCache {
     pub(super) fn get(&self, digest: Digest) -> Option<Arc<Script>> {
-        let entries = &mut *self.0.lock();
-        let (script, last_use) = entries.scripts.get_mut(&digest)?;
-        entries.uses += 1;
-        *last_use = entries.uses;
-        Some(Arc::clone(script))
+        self.0.get(&digest)
     }
 
     pub(super) fn insert(&self, script: &Arc<Script>) {
-        let entries = &mut *self.0.lock();
-        entries.uses += 1;
-        if entries.scripts.insert(script.digest, (Arc::clone(script), entries.uses)).is_none() {
-            entries.bytes += script.code.len();
-        }
-        while entries.scripts.len() > CACHED_SCRIPTS_MAX || entries.bytes > Pool::RedisScripts.bytes() {
-            entries.scripts.sort_unstable_by(|_, (_, a), _, (_, b)| b.cmp(a));
-            entries.scripts.truncate(entries.scripts.len() / 2);
-            entries.bytes = entries.scripts.values().map(|(script, _)| script.code.len()).sum();
-        }
+        let bytes = script.code.len().max(Pool::RedisScripts.bytes() / CACHED_SCRIPTS_MAX);
+        self.0.insert(script.digest, Arc::clone(script), bytes);
     }
 
     pub(crate) fn count(&self) -> usize {
-        self.0.lock().scripts.len()
+        self.0.count()
     }
 
     pub(super) fn clear(&self) {
-        *self.0.lock() = Entries::default();
+        self.0.clear();
     }
 }
 
@@ -181,12 +166,12 @@ mod tests {
     fn full_cache_keeps_the_scripts_in_use() {
         let script = |number: usize| Arc::new(Script::new(format!("return {number}").as_bytes()).unwrap());
         let (cache, used) = (ScriptCache::default(), script(0).digest);
-        for number in 0..=CACHED_SCRIPTS_MAX {
+        for number in 0..2 * CACHED_SCRIPTS_MAX {
             cache.insert(&script(number));
             assert!(cache.get(used).is_some());
         }
-        assert_eq!(cache.0.lock().scripts.len(), CACHED_SCRIPTS_MAX / 2);
-        assert!(cache.get(script(1).digest).is_none());
+        assert!((CACHED_SCRIPTS_MAX..CACHED_SCRIPTS_MAX + 10).contains(&cache.count()), "{}", cache.count());
+        assert!(cache.get(script(2 * CACHED_SCRIPTS_MAX - 500).digest).is_some(), "it was loaded recently");
     }
 
     #[test]

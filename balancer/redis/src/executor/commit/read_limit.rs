@@ -5,7 +5,7 @@ use crate::storage::rows::RowSet;
 use shkv_net::memory::Pool;
 use shkv_proto::message::{Failure, RefusalCode};
 
-/// Maximum total size of the rows that a round reads, in bytes. With pages it may read more by the size of the cache,
+/// Maximum total size of the rows that a round reads, in bytes. With pages it may read more by the pool of the cache,
 /// which shares their memory.
 const READ_BYTES_MAX: usize = 64 << 20;
 

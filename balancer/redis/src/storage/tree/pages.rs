@@ -7,7 +7,8 @@ use crate::storage::own_rows::OwnRows;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use shkv_client::collections::entries::Entries;
-use shkv_net::memory::Pool;
+use shkv_net::cache::Cache;
+use shkv_net::memory::page_cache_bytes;
 use shkv_proto::KeyspaceId;
 use shkv_proto::access::Caller;
 use std::collections::BTreeMap;
@@ -56,52 +57,24 @@ type CacheKey = (KeyspaceId, PageVersion);
 
 /// The last version of recently used pages. A version never changes, so nothing has to be invalidated. It replaces the
 /// earlier one, because the versions of pages that are written often would displace all other pages.
-#[derive(Debug, Default)]
-pub(crate) struct PageCache(Mutex<Generations>);
-
-/// Pages by keyspace and number. When `young` has half of the memory, it replaces `old`.
-#[derive(Debug, Default)]
-struct Generations {
-    young: BTreeMap<(KeyspaceId, u64), CachedPage>,
-    young_bytes: usize,
-    old: BTreeMap<(KeyspaceId, u64), CachedPage>,
-}
-
 #[derive(Debug)]
-struct CachedPage {
-    stamp: u64,
-    bytes: usize,
-    page: Arc<Page>,
+pub(crate) struct PageCache(Cache<(KeyspaceId, u64), (u64, Arc<Page>)>);
+
+impl Default for PageCache {
+    fn default() -> Self {
+        Self(Cache::new(page_cache_bytes()))
+    }
 }
 
 impl PageCache {
     fn get(&self, (keyspace, version): CacheKey) -> Option<Arc<Page>> {
-        let key = (keyspace, version.number);
-        let mut generations = self.0.lock();
-        if let Some(cached) = generations.young.get(&key) {
-            return (cached.stamp == version.stamp).then(|| cached.page.clone());
-        }
-        let page = generations.old.remove(&key).filter(|cached| cached.stamp == version.stamp)?.page;
-        drop(generations);
-        self.insert((keyspace, version), page.clone());
-        Some(page)
+        let (stamp, page) = self.0.get(&(keyspace, version.number))?;
+        (stamp == version.stamp).then_some(page)
     }
 
     fn insert(&self, (keyspace, version): CacheKey, page: Arc<Page>) {
         let bytes = page.value.len() + page.node.width() * ENTRY_BYTES;
-        let page = CachedPage { stamp: version.stamp, bytes, page };
-        let mut generations = self.0.lock();
-        generations.young_bytes += page.bytes;
-        let replaced = generations.young.insert((keyspace, version.number), page);
-        generations.young_bytes -= replaced.as_ref().map_or(0, |page| page.bytes);
-        let mut evicted = BTreeMap::new();
-        if generations.young_bytes > Pool::RedisPages.bytes() / 2 {
-            let young = std::mem::take(&mut generations.young);
-            generations.young_bytes = 0;
-            evicted = std::mem::replace(&mut generations.old, young);
-        }
-        drop(generations);
-        drop((replaced, evicted)); // outside of the lock
+        self.0.insert((keyspace, version.number), (version.stamp, page), bytes);
     }
 }
 
