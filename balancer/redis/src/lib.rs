@@ -2,10 +2,11 @@
 //!
 //! `connection` accepts clients, reads their commands (`resp`), starts them, and writes the replies in order. `executor`
 //! runs the commands: it reads their rows (`storage`), computes the results (`commands`, `script`), and writes the rows
-//! back if they have not changed. Plain GETs bypass it. `channels` delivers published messages,
-//! and `tracking` invalidates the caches of clients. `sentinel` is a second listener, which tells clients which
-//! balancer to use. `cluster` adapts connections to clients of Redis Cluster.
+//! back if they have not changed. Plain GETs bypass it. `blocked` decides which blocked clients a write wakes.
+//! `channels` delivers published messages, and `tracking` invalidates the caches of clients. `sentinel` is a second
+//! listener, which tells clients which balancer to use. `cluster` adapts connections to clients of Redis Cluster.
 
+mod blocked;
 mod channels;
 mod clock_reset;
 mod cluster;

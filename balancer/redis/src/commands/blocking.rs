@@ -4,9 +4,9 @@ use super::collections::{CollectionCommand, MultiKeyCommand};
 use super::command::Command;
 use super::stream::StreamCommand;
 use super::table;
+use crate::blocked::Awaited;
 use crate::resp::arguments::{Arguments, wrong_argument_count};
 use crate::resp::reply::Reply;
-use crate::storage::encoding::CollectionType;
 use bytes::Bytes;
 use std::time::Duration;
 
@@ -76,17 +76,21 @@ impl BlockingCommand {
         self.command
     }
 
-    /// Returns the keys whose writes may unblock the client, and the type that it waits for.
-    pub(crate) fn awaited(&self) -> (Vec<Bytes>, CollectionType) {
-        let (mut keys, mut kind) = (Vec::new(), CollectionType::List);
+    /// Returns the keys whose writes may unblock the client, and what it waits for.
+    pub(crate) fn awaited(&self) -> (Vec<Bytes>, Awaited) {
+        let mut keys = Vec::new();
         self.command.each_key(|key| keys.push(key.clone()));
-        if let Command::Collection(CollectionCommand::MultiKey(command)) = &self.command {
-            keys.truncate(command.source_key_count()); // a write to the destination does not unblock the client
-            if matches!(command, MultiKeyCommand::PopMembers { .. }) {
-                kind = CollectionType::SortedSet;
+        let awaited = match &self.command {
+            Command::Collection(CollectionCommand::MultiKey(command)) => {
+                keys.truncate(command.source_key_count()); // a write to the destination does not unblock the client
+                if matches!(command, MultiKeyCommand::PopMembers { .. }) { Awaited::Member } else { Awaited::Item }
             }
-        }
-        (keys, if matches!(self.command, Command::Stream(_)) { CollectionType::Stream } else { kind })
+            Command::Stream(StreamCommand::Read(read)) if let Some(group) = read.group() => {
+                Awaited::Delivery(group.clone())
+            }
+            _ => Awaited::Entry,
+        };
+        (keys, awaited)
     }
 
     /// Returns the reply after the timeout.

@@ -16,6 +16,7 @@ use crate::storage::rows::Row;
 use crate::{COMMAND_TIMEOUT, DATABASES};
 use bytes::Bytes;
 use shkv_client::KeyRange;
+use shkv_client::change_stream::Span;
 use shkv_client::connection::RequestOptions;
 use shkv_proto::Feature;
 use shkv_proto::keys::bound_after;
@@ -112,7 +113,9 @@ impl DatabaseCommand {
             },
             Self::Swap(databases) => {
                 names::swap(&executor.store, databases, options).await?;
-                executor.poll_waiters_of(databases);
+                for database in databases {
+                    executor.recheck_waiters(database, &Span::default());
+                }
                 Ok(Reply::OK)
             }
         }

@@ -1,30 +1,31 @@
 //! Waits for the reply to a blocking command. Writes through this balancer wake the client, and a watch of its keys
-//! reports the others. It also polls, because an attempt can fail, and a watch can hang at a leader that is cut off.
+//! reports the others.
 
-#![expect(clippy::disallowed_methods, reason = "reads the clock: polls until a timeout")]
+#![expect(clippy::disallowed_methods, reason = "reads the clock: for timeouts and retries")]
 
 use super::Connection;
 use super::session::not_authenticated;
 use crate::commands::blocking::BlockingCommand;
 use crate::executor::{Executor, Transaction, Waiter};
 use crate::resp::reply::Reply;
+use futures_util::future::OptionFuture;
 use shkv_net::access::AccessCheck;
 use shkv_net::platform::jitter;
 use shkv_proto::access::Caller;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::oneshot;
-use tokio::time::Instant;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-/// Initial delay before the keys are polled again; it doubles with each poll.
-const POLL_DELAY_MIN: Duration = Duration::from_millis(20);
-/// Maximum delay between polls.
-const POLL_DELAY_MAX: Duration = Duration::from_millis(500);
+/// Delay before the keys are watched, so that a busy queue needs no watch. It doubles for each retry of an attempt.
+const DELAY_MIN: Duration = Duration::from_millis(20);
+/// Maximum delay before a retry.
+const DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// Removes a waiter when the client's future is dropped.
 struct WaiterGuard<'a> {
-    executor: &'a Executor,
+    executor: &'a Arc<Executor>,
     ticket: u64,
 }
 
@@ -47,43 +48,45 @@ pub(super) async fn wait(
 ) -> Option<Reply> {
     let executor = connection.server.executor.clone();
     let deadline = blocking.timeout.map(|timeout| Instant::now() + timeout);
-    let ((keys, kind), timed_out, (reply_to, mut reply)) =
-        (blocking.awaited(), blocking.timed_out(), oneshot::channel());
-    let transaction = Transaction::of(database, blocking.into_first_attempt());
-    let ticket = executor.add_waiter(Waiter {
-        transaction,
+    let (keys, awaited) = blocking.awaited();
+    let timed_out = blocking.timed_out();
+    let (reply_to, mut reply) = oneshot::channel();
+    let failed = Arc::new(Notify::new());
+    let waiter = Waiter {
+        transaction: Transaction::of(database, blocking.into_first_attempt()),
         caller,
         client: connection,
         token_check: token_check.clone(),
         keys: keys.clone(),
-        kind,
+        failed: failed.clone(),
         reply_to,
-    });
-    let _guard = WaiterGuard { executor: &executor, ticket };
-    let mut delay = POLL_DELAY_MIN;
-    let (reply, instead_of_null) = loop {
-        let next = Instant::now() + jitter(delay);
-        tokio::select! { // cancel-safe: the receivers are kept
-            biased;
-            reply = &mut reply => break (reply, timed_out),
-            error = &mut unblock => {
-                executor.expire_waiter(ticket);
-                break (reply.await, error.ok().flatten().unwrap_or(timed_out));
-            }
-            () = interrupt.cancelled() => {
-                executor.expire_waiter(ticket);
-                return reply.await.ok().filter(|reply| *reply != Reply::Null);
-            }
-            () = tokio::time::sleep_until(deadline.map_or(next, |deadline| next.min(deadline))) => {}
-        }
-        let is_revoked = token_check.as_ref().is_some_and(|check| !check.is_valid());
-        if is_revoked || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-            executor.expire_waiter(ticket);
-            break (reply.await, if is_revoked { not_authenticated() } else { timed_out });
-        }
-        executor.watch_awaited(database, &keys); // only now, so that a busy queue needs no watch
-        executor.poll_waiter(ticket);
-        delay = (delay * 2).min(POLL_DELAY_MAX);
     };
-    Some(reply.ok().filter(|reply| *reply != Reply::Null).unwrap_or(instead_of_null))
+    let ticket = executor.add_waiter(waiter, awaited);
+    let _guard = WaiterGuard { executor: &executor, ticket };
+    let watch_and_retry = async {
+        let mut delay = DELAY_MIN;
+        sleep(jitter(delay)).await;
+        executor.watch_awaited(database, &keys);
+        loop {
+            failed.notified().await;
+            delay = (delay * 2).min(DELAY_MAX);
+            sleep(jitter(delay)).await;
+            executor.retry_waiter(ticket);
+        }
+    };
+    let instead_of_null = tokio::select! { // cancel-safe: the receiver of the reply is kept
+        biased;
+        Some(()) = OptionFuture::from(token_check.as_ref().map(AccessCheck::ended)) => Some(not_authenticated()),
+        reply = &mut reply => return reply.ok().and_then(not_null).or_else(|| Some(not_authenticated())),
+        error = &mut unblock => Some(error.ok().flatten().unwrap_or(timed_out)),
+        () = interrupt.cancelled() => None,
+        Some(()) = OptionFuture::from(deadline.map(tokio::time::sleep_until)) => Some(timed_out),
+        () = watch_and_retry => None,
+    };
+    executor.expire_waiter(ticket);
+    reply.await.ok().and_then(not_null).or(instead_of_null)
+}
+
+fn not_null(reply: Reply) -> Option<Reply> {
+    (reply != Reply::Null).then_some(reply)
 }

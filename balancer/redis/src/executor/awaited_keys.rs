@@ -4,83 +4,96 @@
 
 use super::{Executor, key_id};
 use crate::storage::encoding::CollectionType;
-use crate::storage::feed::wait_for_other_keyspace;
-use crate::storage::names::Resolved;
+use crate::storage::key_watch::{Activity, span_of, watch_keys, widened};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use shkv_client::change_stream::{Event, Origin, Span, Watch};
-use shkv_client::connection::Connection;
+use shkv_client::change_stream::Span;
 use shkv_net::task::boxed;
-use shkv_proto::keys::bound_after;
-use shkv_proto::message::Failure;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio_util::sync::CancellationToken;
 
-/// Maximum number of watched keys. Clients of further keys only poll.
-const KEYS_MAX: usize = 1_024;
-/// Number of keys that get a request for changes of their own. The others share one for each shard, which also
-/// transfers the changes of all keys between them.
+/// Number of keys that get a watch of their own. The others share one for each database, which also transfers the
+/// changes of the keys between them.
 const SEPARATE_KEYS_MAX: usize = 32;
-/// Interval at which a watch ends unless a client blocks. Workers block again and again, and so keep theirs.
+/// Interval at which a watch ends unless it is needed. Workers block again and again, and so keep theirs.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 
-/// The ids of the watched keys.
+/// The running watches. Each wakes all clients that block for a key in its range.
 #[derive(Debug, Default)]
-pub(super) struct AwaitedKeys(Mutex<BTreeSet<u64>>);
+pub(super) struct AwaitedKeys(Mutex<Watches>);
+
+#[derive(Debug, Default)]
+struct Watches {
+    separate: BTreeSet<(usize, Bytes)>,
+    /// By database. The token ends a watch that is replaced.
+    shared: BTreeMap<usize, (Span, CancellationToken)>,
+}
 
 impl Executor {
-    /// Starts to watch the keys that are not watched yet.
+    /// Starts to watch the keys of a waiter that are not watched yet.
     pub(crate) fn watch_awaited(self: &Arc<Self>, database: usize, keys: &[Bytes]) {
-        let Some(keyspace) = Resolved::cached(&self.store, database).and_then(|it| it.keyspace) else { return };
-        let mut watched = self.awaited_keys.0.lock();
-        for key in keys {
-            let id = key_id(database, key);
-            if watched.len() >= KEYS_MAX || !watched.insert(id) {
-                continue;
+        let watches = &mut *self.awaited_keys.0.lock();
+        keys.iter().for_each(|key| self.cover(watches, database, key));
+    }
+
+    fn cover(self: &Arc<Self>, Watches { separate, shared }: &mut Watches, database: usize, key: &Bytes) {
+        let shared_span = shared.get(&database).map(|(span, _)| span);
+        if separate.contains(&(database, key.clone())) || shared_span.is_some_and(|span| span.holds(key)) {
+            return;
+        }
+        let end = self.store.process().stop.child_token();
+        let span = if separate.len() < SEPARATE_KEYS_MAX {
+            separate.insert((database, Bytes::copy_from_slice(key))); // it may be a slice of a large buffer
+            span_of(key)
+        } else {
+            let span = widened(shared_span, key);
+            shared.insert(database, (span.clone(), end.clone())).inspect(|(_, replaced)| replaced.cancel());
+            span
+        };
+        let executor = self.clone();
+        self.store.process().tasks.spawn(boxed(async move { executor.run_watch(database, &span, &end).await }));
+    }
+
+    async fn run_watch(self: &Arc<Self>, database: usize, span: &Span, end: &CancellationToken) {
+        let report = |activity| match activity {
+            // One client is enough: if it leaves items, its own write wakes the next ones.
+            Activity::Change(change) => {
+                let written = change.value.and_then(|value| CollectionType::of(&value)).map(|kind| (kind, 1));
+                self.wake(std::iter::once((key_id(database, &change.key), written)));
             }
-            let span = Span { start: key.to_vec(), end: Some(bound_after(key, false)) };
-            // The current row comes first, because it may have been written since the last attempt.
-            let origin = Origin { positions: None, initial: true };
-            let watch = if watched.len() <= SEPARATE_KEYS_MAX {
-                Watch::new(Connection::clone(&self.store), Arc::default(), keyspace, span, origin)
-            } else {
-                self.store.watch(keyspace, span, origin)
-            };
-            let executor = self.clone();
-            self.store.process().tasks.spawn(boxed(async move {
-                tokio::select! { // cancel-safe: the next poll of a client starts another watch
-                    biased;
-                    () = executor.store.process().stop.cancelled() => {}
-                    _ = wait_for_other_keyspace(&executor.store, database, Some(keyspace)) => {}
-                    () = executor.wait_until_unused(id) => {}
-                    () = executor.wake_at_changes(id, watch) => {}
+            Activity::Gap => self.recheck_waiters(database, span),
+        };
+        let until_unused = async {
+            loop {
+                tokio::time::sleep(CHECK_EVERY).await;
+                if self.remove_if_unused(database, span, end) {
+                    return;
                 }
-                executor.awaited_keys.0.lock().remove(&id);
-            }));
+            }
+        };
+        tokio::select! { // cancel-safe: no client needs the watch afterwards
+            biased;
+            () = end.cancelled() => {}
+            () = until_unused => {}
+            () = watch_keys(&self.store, database, span, report) => {}
         }
     }
 
-    async fn wait_until_unused(&self, key: u64) {
-        loop {
-            tokio::time::sleep(CHECK_EVERY).await;
-            if !self.waiters.has(key) {
-                return;
-            }
+    /// Removes a watch that no client needs, or a shared one whose keys can get their own. Returns whether it must end.
+    fn remove_if_unused(self: &Arc<Self>, database: usize, span: &Span, end: &CancellationToken) -> bool {
+        let watches = &mut *self.awaited_keys.0.lock();
+        let mut keys = self.waiters.keys_in(database, span);
+        if let Some(key) = span.only_key() {
+            return keys.is_empty() && watches.separate.remove(&(database, Bytes::copy_from_slice(key)));
         }
-    }
-
-    async fn wake_at_changes(self: &Arc<Self>, key: u64, mut watch: Watch<Connection>) {
-        loop {
-            match watch.next().await {
-                // One client is enough: if it leaves items, its own write wakes the next ones.
-                Ok(Event::Change(change)) => {
-                    let kind = change.value.and_then(|value| CollectionType::of(&value));
-                    self.wake(std::iter::once((key, kind.map(|kind| (kind, 1)))));
-                }
-                Err(Failure::Refusal { .. }) => return,
-                Ok(Event::Ready | Event::Reset) | Err(_) => {} // the watch continues after other failures
-            }
+        keys.retain(|key| !watches.separate.contains(&(database, key.clone())));
+        let is_removed = !end.is_cancelled() && watches.separate.len() + keys.len() <= SEPARATE_KEYS_MAX;
+        if is_removed {
+            watches.shared.remove(&database);
+            keys.iter().for_each(|key| self.cover(watches, database, key));
         }
+        is_removed
     }
 }

@@ -1,4 +1,4 @@
-//! Clients that block until an item arrives, by key and in the order of their arrival.
+//! Runs the attempts of the clients that block until an item arrives; [`crate::blocked`] selects them.
 //!
 //! A write queues attempts for the first waiters of its key before it releases that key, so they are served in order, and before commands
 //! that the writer sends afterwards.
@@ -8,17 +8,18 @@
 use super::Executor;
 use super::client::Client;
 use super::transaction::{Outcome, Request, Transaction, key_id};
+use crate::blocked::{Attempt, Awaited, Blocked, Written};
 use crate::commands::blocking;
 use crate::resp::reply::{Reply, wrong_type};
-use crate::storage::encoding::CollectionType;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use shkv_client::change_stream::Span;
 use shkv_net::access::AccessCheck;
 use shkv_proto::access::Caller;
 use shkv_proto::message::Failure;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 /// A blocked client.
@@ -28,202 +29,124 @@ pub(crate) struct Waiter {
     pub(crate) transaction: Transaction,
     pub(crate) caller: Caller,
     pub(crate) client: Arc<dyn Client>,
-    /// No attempt is made after the caller's access token has become invalid.
+    /// It gets a null reply instead of an attempt once the caller's access token has become invalid.
     pub(crate) token_check: Option<AccessCheck>,
     /// The keys whose writes may unblock it.
     pub(crate) keys: Vec<Bytes>,
-    /// The type that it waits for.
-    pub(crate) kind: CollectionType,
-    /// Receives the reply, which is null only after [`Executor::expire_waiter`].
+    /// Notified if an attempt was not executed, and needs [`Executor::retry_waiter`].
+    pub(crate) failed: Arc<Notify>,
+    /// Receives the reply, which is null after [`Executor::expire_waiter`].
     pub(crate) reply_to: oneshot::Sender<Reply>,
-}
-
-#[derive(Debug)]
-struct WaiterState {
-    waiter: Waiter,
-    attempt: Attempt,
-    is_first_attempt: bool,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Attempt {
-    /// None is in flight.
-    Idle,
-    /// One is in flight. `is_woken` is set if a write has caused it, and not a poll.
-    Running { is_woken: bool },
-    /// One is in flight, and may have missed a write.
-    Outdated,
-    /// One is in flight, and the client's timeout has passed.
-    Last,
 }
 
 /// The blocked clients of a balancer.
 #[derive(Debug, Default)]
-pub(crate) struct Waiters(Mutex<WaiterTable>);
-
-#[derive(Debug, Default)]
-struct WaiterTable {
-    next_ticket: u64,
-    by_ticket: BTreeMap<u64, WaiterState>,
-    /// The id of each key, with the tickets of its waiters.
-    by_key: BTreeSet<(u64, u64)>,
-}
+pub(crate) struct Waiters(Mutex<Blocked<Waiter>>);
 
 impl Waiters {
     /// Returns the number of blocked clients.
     pub(crate) fn count(&self) -> usize {
-        self.0.lock().by_ticket.len()
+        self.0.lock().count()
     }
 
-    /// Returns whether a client blocks for a key.
-    pub(super) fn has(&self, key: u64) -> bool {
-        self.0.lock().waiting_for(key).next().is_some()
+    /// Returns the keys in a range for which clients block.
+    pub(super) fn keys_in(&self, database: usize, span: &Span) -> BTreeSet<Bytes> {
+        let blocked = self.0.lock();
+        let waiters = blocked.iter().filter(|waiter| waiter.transaction.database == database);
+        waiters.flat_map(|waiter| &waiter.keys).filter(|key| span.holds(key)).cloned().collect()
     }
 }
 
 impl Waiter {
-    fn key_ids(&self) -> impl Iterator<Item = u64> {
-        self.keys.iter().map(|key| key_id(self.transaction.database, key))
-    }
-}
-
-impl WaiterTable {
-    /// Returns the tickets of the waiters of a key, the oldest first.
-    fn waiting_for(&self, key: u64) -> impl Iterator<Item = (u64, &WaiterState)> {
-        self.by_key.range((key, 0)..=(key, u64::MAX)).map(|(_, ticket)| (*ticket, &self.by_ticket[ticket]))
-    }
-
-    fn remove(&mut self, ticket: u64) -> Option<Waiter> {
-        let waiter = self.by_ticket.remove(&ticket)?.waiter;
-        for key in waiter.key_ids() {
-            self.by_key.remove(&(key, ticket));
-        }
-        Some(waiter)
-    }
-
-    /// Returns the request of a waiter's next attempt, unless one is in flight.
-    fn attempt(&mut self, executor: &Arc<Executor>, ticket: u64, is_woken: bool) -> Option<Request> {
-        let WaiterState { waiter, attempt, .. } = self.by_ticket.get_mut(&ticket)?;
-        match attempt {
-            Attempt::Idle if waiter.token_check.as_ref().is_some_and(|check| !check.is_valid()) => return None,
-            Attempt::Idle => *attempt = Attempt::Running { is_woken },
-            Attempt::Running { .. } if is_woken => {
-                *attempt = Attempt::Outdated;
-                return None;
-            }
-            Attempt::Running { .. } | Attempt::Outdated | Attempt::Last => return None,
-        }
-        let executor = executor.clone();
-        let on_done = move |outcome| executor.finish_attempt(ticket, outcome);
-        let request = Request::new(waiter.transaction.clone(), waiter.caller.clone(), Instant::now(), on_done);
-        Some(Request { is_attempt: true, client: Some(waiter.client.clone()), ..request })
+    fn reply(self, reply: Reply) {
+        let _ = self.reply_to.send(reply); // fails if the client has disconnected
     }
 }
 
 impl Executor {
     /// Adds a waiter and queues its first attempt. Returns its ticket, which must be passed to [`Executor::remove_waiter`] in the end.
-    pub(crate) fn add_waiter(self: &Arc<Self>, waiter: Waiter) -> u64 {
-        let mut table = self.waiters.0.lock();
-        let ticket = table.next_ticket;
-        table.next_ticket += 1;
-        table.by_key.extend(waiter.key_ids().map(|key| (key, ticket)));
-        table.by_ticket.insert(ticket, WaiterState { waiter, attempt: Attempt::Idle, is_first_attempt: true });
-        self.submit(table.attempt(self, ticket, false).into_iter().collect());
-        ticket
+    pub(crate) fn add_waiter(self: &Arc<Self>, waiter: Waiter, awaited: Awaited) -> u64 {
+        let keys = waiter.keys.iter().map(|key| key_id(waiter.transaction.database, key)).collect();
+        self.change_waiters(|blocked| blocked.add(waiter, keys, awaited))
     }
 
-    /// Looks for items that no watch has reported. Of the clients that compete for the items of a key, only the first one
-    /// does that.
-    pub(crate) fn poll_waiter(self: &Arc<Self>, ticket: u64) {
-        let mut table = self.waiters.0.lock();
-        let Some(WaiterState { waiter, .. }) = table.by_ticket.get(&ticket) else { return };
-        let is_first = |key| {
-            table
-                .waiting_for(key)
-                .find(|(_, other)| other.waiter.kind == waiter.kind)
-                .is_some_and(|(first, _)| first == ticket)
-        };
-        if waiter.kind == CollectionType::Stream || waiter.key_ids().any(is_first) {
-            self.submit(table.attempt(self, ticket, false).into_iter().collect());
-        }
+    /// Repeats the attempt of a waiter, if it has failed.
+    pub(crate) fn retry_waiter(self: &Arc<Self>, ticket: u64) {
+        self.change_waiters(|blocked| blocked.retry(ticket));
     }
 
-    /// Looks for items for all waiters of two databases, after these were swapped.
-    pub(crate) fn poll_waiters_of(self: &Arc<Self>, databases: [usize; 2]) {
-        let mut table = self.waiters.0.lock();
-        let waiting = table.by_ticket.iter().filter(|(_, it)| databases.contains(&it.waiter.transaction.database));
-        let tickets: Vec<u64> = waiting.map(|(ticket, _)| *ticket).collect();
-        self.submit(tickets.into_iter().filter_map(|ticket| table.attempt(self, ticket, false)).collect());
+    /// Looks for items in a range whose writes may have been missed.
+    pub(crate) fn recheck_waiters(self: &Arc<Self>, database: usize, span: &Span) {
+        let keys = self.waiters.keys_in(database, span);
+        self.change_waiters(|blocked| keys.iter().for_each(|key| blocked.recheck(key_id(database, key))));
     }
 
     /// Makes a waiter reply with null, or with the result of the attempt that is in flight.
-    pub(crate) fn expire_waiter(&self, ticket: u64) {
-        let mut table = self.waiters.0.lock();
-        match table.by_ticket.get_mut(&ticket) {
-            Some(WaiterState { attempt: Attempt::Idle, .. }) => {
-                table.remove(ticket).into_iter().for_each(|waiter| drop(waiter.reply_to.send(Reply::Null)));
-            }
-            Some(WaiterState { attempt, .. }) => *attempt = Attempt::Last,
-            None => {}
+    pub(crate) fn expire_waiter(self: &Arc<Self>, ticket: u64) {
+        if let Some(waiter) = self.change_waiters(|blocked| blocked.expire(ticket)) {
+            waiter.reply(Reply::Null);
         }
     }
 
     /// Removes a waiter. If its attempt is in flight and takes an item, that item is lost, as with Redis.
-    pub(crate) fn remove_waiter(&self, ticket: u64) {
-        self.waiters.0.lock().remove(ticket);
+    pub(crate) fn remove_waiter(self: &Arc<Self>, ticket: u64) {
+        self.change_waiters(|blocked| blocked.remove(ticket));
     }
 
-    /// Queues attempts for the waiters of written keys. Each key comes with its type and its number of items, unless it was removed or holds
-    /// a string. Readers of a stream do not compete, and also have to notice its removal.
-    pub(crate) fn wake(self: &Arc<Self>, written: impl Iterator<Item = (u64, Option<(CollectionType, usize)>)>) {
-        let mut table = self.waiters.0.lock();
-        if table.by_ticket.is_empty() {
-            return;
+    /// Queues attempts for the waiters of written keys.
+    pub(crate) fn wake(self: &Arc<Self>, written: impl Iterator<Item = (u64, Written)>) {
+        self.change_waiters(|blocked| {
+            if blocked.count() > 0 {
+                written.for_each(|(key, written)| blocked.wake(key, written));
+            }
+        });
+    }
+
+    /// Changes the waiters, and queues the attempts that follow from it.
+    fn change_waiters<T>(self: &Arc<Self>, change: impl FnOnce(&mut Blocked<Waiter>) -> T) -> T {
+        let mut blocked = self.waiters.0.lock();
+        let result = change(&mut blocked);
+        let mut requests = Vec::new();
+        while let Some((ticket, waiter)) = blocked.next_attempt() {
+            if waiter.token_check.as_ref().is_some_and(|check| !check.is_valid()) {
+                blocked.remove(ticket).into_iter().for_each(|waiter| waiter.reply(Reply::Null));
+                continue;
+            }
+            let executor = self.clone();
+            let on_done = move |outcome| executor.finish_attempt(ticket, outcome);
+            let request = Request::new(waiter.transaction.clone(), waiter.caller.clone(), Instant::now(), on_done);
+            requests.push(Request { is_attempt: true, client: Some(waiter.client.clone()), ..request });
         }
-        let mut tickets = BTreeSet::new();
-        for (key, collection) in written {
-            let (kind, items) = collection
-                .filter(|(kind, _)| *kind != CollectionType::Stream)
-                .unwrap_or((CollectionType::Stream, usize::MAX));
-            let waiting = table.waiting_for(key).filter(|(_, state)| state.waiter.kind == kind);
-            tickets.extend(waiting.take(items).map(|(ticket, _)| ticket));
+        if !requests.is_empty() {
+            self.submit(requests);
         }
-        self.submit(tickets.into_iter().filter_map(|ticket| table.attempt(self, ticket, true)).collect());
+        result
     }
 
     fn finish_attempt(self: &Arc<Self>, ticket: u64, outcome: Outcome) {
-        let mut table = self.waiters.0.lock();
-        let Some(state) = table.by_ticket.get_mut(&ticket) else { return };
-        let attempt = std::mem::replace(&mut state.attempt, Attempt::Idle);
-        // A key that gets another type while the client waits may get the expected type later.
-        let ignores_type = !std::mem::take(&mut state.is_first_attempt)
-            && attempt == (Attempt::Running { is_woken: false })
-            && state.waiter.kind != CollectionType::Stream;
-        let reply = match outcome {
-            Ok(committed) => match committed.and_then(|mut committed| committed.replies.pop()) {
-                None => Reply::Null,
-                Some(reply) if ignores_type && reply == wrong_type() => Reply::Null,
-                Some(reply) => blocking::resume(&mut state.waiter.transaction.commands[0], reply),
-            },
-            Err(Failure::Busy { .. } | Failure::NotLeader { .. }) => Reply::Null, // not executed; the next poll repeats it
-            Err(failure) => Reply::from_failure(&failure),
-        };
-        if reply == Reply::Null && attempt != Attempt::Last {
-            if attempt == Attempt::Outdated {
-                self.submit(table.attempt(self, ticket, true).into_iter().collect());
+        let finished = self.change_waiters(|blocked| {
+            let waiter = blocked.get_mut(ticket)?;
+            let command = &mut waiter.transaction.commands[0];
+            let reply = match outcome.map(|committed| committed.and_then(|mut committed| committed.replies.pop())) {
+                Ok(reply) => Some(reply.map_or(Reply::Null, |reply| blocking::resume(command, reply))),
+                Err(Failure::Busy { .. } | Failure::NotLeader { .. }) => None,
+                Err(failure) => Some(Reply::from_failure(&failure)),
+            };
+            let attempt = match &reply {
+                None => Attempt::Failed,
+                Some(Reply::Null) => Attempt::Empty,
+                Some(reply) if *reply == wrong_type() => Attempt::WrongType,
+                Some(Reply::Error(_)) => Attempt::Refused,
+                Some(_) => Attempt::Served,
+            };
+            if attempt == Attempt::Failed {
+                waiter.failed.notify_one();
             }
-            return;
+            let (waiter, attempt) = blocked.finish(ticket, attempt)?;
+            Some((waiter, reply.filter(|_| attempt != Attempt::WrongType)))
+        });
+        if let Some((waiter, reply)) = finished {
+            waiter.reply(reply.unwrap_or(Reply::Null));
         }
-        let Some(waiter) = table.remove(ticket) else { return };
-        // The waiter may have been woken for an item that it has not taken.
-        if attempt != (Attempt::Running { is_woken: false })
-            && (waiter.keys.len() > 1 || matches!(reply, Reply::Error(_) | Reply::Null))
-        {
-            let is_idle = |(_, state): &(u64, &WaiterState)| state.attempt == Attempt::Idle;
-            let next: BTreeSet<u64> =
-                waiter.key_ids().filter_map(|key| Some(table.waiting_for(key).find(is_idle)?.0)).collect();
-            self.submit(next.into_iter().filter_map(|ticket| table.attempt(self, ticket, false)).collect());
-        }
-        let _ = waiter.reply_to.send(reply); // fails if the client has disconnected
     }
 }

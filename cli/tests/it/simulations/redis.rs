@@ -28,6 +28,11 @@ fn redis_commands_on_a_busy_key_end_in_time() {
 }
 
 #[test]
+fn blocked_clients_are_woken_without_polling() {
+    assert_directed_valid(directed::BLOCKED_CLIENTS, 1);
+}
+
+#[test]
 fn burst_of_redis_scripts_is_only_slow() {
     assert_directed_valid(directed::BURST, 1);
 }

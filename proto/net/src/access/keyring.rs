@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 /// Keys derived from the secrets. The first secret signs.
@@ -50,6 +51,8 @@ pub struct Keyring {
     revoked: RwLock<BTreeSet<AccessId>>,
     connections: Mutex<Connections>,
     refusals: Mutex<Refusals>,
+    /// Notified when credentials may have become invalid.
+    checked: Notify,
 }
 
 /// Open connections by number.
@@ -86,7 +89,7 @@ impl Keyring {
     pub fn new(secrets: Secrets, also_open: bool) -> Result<Arc<Self>, SetupError> {
         let keys = RwLock::new(Arc::new(Keys::new(secrets, 0)?));
         let (revoked, connections, refusals) = Default::default();
-        Ok(Arc::new(Self { keys, also_open, revoked, connections, refusals }))
+        Ok(Arc::new(Self { keys, also_open, revoked, connections, refusals, checked: Notify::new() }))
     }
 
     fn keys(&self) -> Arc<Keys> {
@@ -239,6 +242,7 @@ impl Keyring {
             invalid.map(|(_, end)| end.clone()).collect()
         };
         closed.iter().for_each(CancellationToken::cancel);
+        self.checked.notify_waiters();
     }
 
     /// Checks that a peer may connect in the role that it claims.
@@ -305,6 +309,17 @@ impl AccessCheck {
             }
         };
         is_valid && self.keyring.keys().removed == self.removed
+    }
+
+    /// Waits until the caller is no longer authorized. Cancel-safe.
+    pub async fn ended(&self) {
+        loop {
+            let checked = self.keyring.checked.notified(); // before the check, so that no revocation is missed
+            if !self.is_valid() {
+                return;
+            }
+            checked.await;
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Directed scenarios: the clients and checkers of a random cluster, with one kind of fault that is aimed at one mechanism. Most seeds of
 //! such a scenario find a [planted bug](super::planted) that random faults seldom find.
 
+mod blocked;
 mod caches;
 mod clients;
 mod clock_holds;
@@ -46,6 +47,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+pub use blocked::BLOCKED_CLIENTS;
 pub use caches::{CACHE_TRAFFIC, CACHES};
 pub use clients::{BACKUPS, EXPIRY_OVERWRITES, LATE_MAPS, RANGES, REDIS_CONFLICTS, SWAP_OF_EQUALS, SWAPS};
 pub use clock_holds::{ABANDONED_HOLDS, RESET_FIELDS};
@@ -137,6 +139,7 @@ pub const ALL: [Scenario; 100] = [
     ISOLATED_WRONG_CLOCK,
     FAST_LEADER_CLOCKS,
     BUSY_SWEEP,
+    BLOCKED_CLIENTS,
     BACKUPS,
     RANGES,
     MOMENTS,

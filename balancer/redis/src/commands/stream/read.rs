@@ -99,6 +99,11 @@ impl Read {
         self.streams.iter().map(|(key, _)| key)
     }
 
+    /// Returns the name of the group of XREADGROUP.
+    pub(crate) fn group(&self) -> Option<&Bytes> {
+        self.member.as_ref().map(|member| &member.group)
+    }
+
     pub(super) fn writes(&self) -> bool {
         self.member.is_some()
     }
