@@ -55,6 +55,25 @@ fn transaction_writes_100_000_keys_and_16_mib() {
 }
 
 #[test]
+fn command_stores_more_than_a_batch() {
+    let (_folder, cluster) = start_one_node();
+    let mut redis = Redis::connect(&cluster);
+    for first in (0..240).step_by(60) {
+        let fill = format!("for i = {first}, {first} + 59 do redis.call('SADD', 'set', i .. ('x'):rep(100000)) end");
+        assert_eq!(eval(&mut redis, &fill), "nil");
+    }
+    for line in ["COPY set copy DB 1", "SUNIONSTORE union set", "SORT set ALPHA STORE list"] {
+        assert_eq!(execute(&mut redis, line), if line.starts_with("COPY") { "1" } else { "240" }, "{line}");
+    }
+    // This balancer has no cached pages.
+    let (_other, mut redis) = start_small_balancer(&cluster);
+    assert_eq!(execute(&mut redis, "SINTERCARD 2 set union"), "240");
+    assert_eq!(execute(&mut redis, "LPOS list none"), "nil");
+    assert_eq!(execute(&mut redis, "SELECT 1"), "OK");
+    assert_eq!(execute(&mut redis, "SINTERCARD 1 copy"), "240");
+}
+
+#[test]
 fn copies_of_collections_count_as_new_values() {
     let (_folder, cluster) = start_one_node();
     let mut redis = Redis::connect(&cluster);

@@ -299,7 +299,7 @@ pub fn page_of(key: &[u8]) -> Option<(u64, u64)> {
     Some((u64::from_be_bytes(*tree), u64::from_be_bytes(number.try_into().ok()?)))
 }
 
-/// Returns the key of an empty row that exists while `shkv load` writes a tree in several batches. No page has its number.
+/// Returns the key of an empty row that exists while a tree is written in several batches. No page has its number.
 pub fn load_marker_key(tree: u64) -> Bytes {
     page_key(tree, 0)
 }

@@ -343,6 +343,8 @@ pub enum Bug {
     ExecUnchecked = platform::FAULT_EXEC_WITHOUT_CHECK,
     /// A balancer deletes the pages of one Redis collection at a time.
     TreesSweptSingly = platform::FAULT_TREES_SWEPT_SINGLY,
+    /// A tree that a balancer writes in several batches has no marker.
+    LargeTreeUnmarked = platform::FAULT_LARGE_TREE_UNMARKED,
     /// A Redis script does not queue for the keys that it has not declared.
     UndeclaredKeysNotHeld = platform::FAULT_UNDECLARED_KEYS_NOT_HELD,
     /// A balancer writes keys that another one has claimed.
@@ -448,7 +450,7 @@ impl Bug {
     pub const OF_BLOCKS: [Self; 3] = [Self::StepSkipsRun, Self::TombstoneDroppedEarly, Self::FilterLacksKey];
 
     /// All bugs.
-    pub const ALL: [Self; 129] = [
+    pub const ALL: [Self; 130] = [
         Self::StepSkipsRun,
         Self::TombstoneDroppedEarly,
         Self::FilterLacksKey,
@@ -510,6 +512,7 @@ impl Bug {
         Self::ExpiredUnseen,
         Self::ExpiryOutpaced,
         Self::TreesSweptSingly,
+        Self::LargeTreeUnmarked,
         Self::ExpiriesNotSent,
         Self::ChangeTwice,
         Self::MarkTooEarly,

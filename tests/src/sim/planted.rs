@@ -218,6 +218,7 @@ pub fn detections(bug: Bug) -> Vec<Detection> {
                 .long()
         }
         Bug::ExpiryOutpaced => aimed(directed::BUSY_EXPIRY, &["expiry falls behind, as its metric shows"]).long(),
+        Bug::LargeTreeUnmarked => aimed(directed::LARGE_COPIES, &["a page of the collection is missing"]),
         Bug::TreesSweptSingly => aimed(directed::BUSY_SWEEP, &["the sweep falls behind"]).long(),
         Bug::MarkTooEarly => random_faults(&[CHANGE_MISSING]),
         Bug::ChangeLostAtFlush => random_faults(&[WATCH_DIFFERS, CHANGE_MISSING]),

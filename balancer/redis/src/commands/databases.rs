@@ -10,6 +10,7 @@ use crate::executor::{Committed, Executor, Transaction};
 use crate::resp::arguments::{Arguments, not_an_integer, syntax_error, wrong_argument_count};
 use crate::resp::numbers::integer;
 use crate::resp::reply::Reply;
+use crate::storage::capacity::time_for_size;
 use crate::storage::listing::KeyListing;
 use crate::storage::names;
 use crate::storage::rows::Row;
@@ -24,6 +25,9 @@ use shkv_proto::message::Failure;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// Size up to which a copy to another database needs no longer lock than any command.
+const QUICK_COPY_BYTES_MAX: usize = 2 << 20;
 
 /// A command on all keys of a database, or on two databases.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -150,22 +154,31 @@ async fn copy_across(
     let source = names::resolve(store, database, options).await?;
     let Some(keyspace) = source.keyspace else { return Ok(Reply::from_bool(false)) };
     options.caller.check_key(source.routes.map(), keyspace, from, false)?;
-    let guarded = source.guard(options.clone());
+    let mut guarded = source.guard(options.clone());
     let range = KeyRange { start: from.to_vec(), end: Some(bound_after(from, false)) };
-    // Members of the previous release cannot lock it.
-    let lock = match Feature::Barriers.is_in(store.balancer().level()) {
-        true => Some(store.lock_range(keyspace, range, COMMAND_TIMEOUT.get(), &guarded).await?),
-        false => None,
-    };
-    // The writes in the key's queue wait for the lock.
-    let export = Transaction::of(database, Command::Export { key: from.clone() });
-    let import = match only_reply(executor.read_at_once(export, &options.caller).await?) {
-        Reply::Array(ref parts) if let [Reply::Bulk(value), Reply::Int(expires), Reply::Int(lead_ms)] = &parts[..] => {
-            let row = Row { value: value.clone(), expires: *expires as u64 };
-            Command::Import { key: to.clone(), row, clock_lead_ms: *lead_ms, replaces }
+    let mut size_time = Duration::ZERO;
+    let (lock, import) = loop {
+        let hold = COMMAND_TIMEOUT.get() + size_time;
+        // Members of the previous release cannot lock it.
+        let lock = match Feature::Barriers.is_in(store.balancer().level()) {
+            true => Some(store.lock_range(keyspace, range.clone(), hold, &guarded).await?),
+            false => None,
+        };
+        // The writes in the key's queue wait for the lock.
+        let export = Transaction::of(database, Command::Export { key: from.clone() });
+        let (row, clock_lead_ms) = match only_reply(executor.read_at_once(export, &options.caller).await?) {
+            Reply::Array(ref parts) if let [Reply::Bulk(value), Reply::Int(expires), Reply::Int(lead)] = &parts[..] => {
+                (Row { value: value.clone(), expires: *expires as u64 }, *lead)
+            }
+            Reply::Null => return Ok(Reply::from_bool(false)),
+            error => return Ok(error),
+        };
+        if lock.is_none() || row.value.len() <= QUICK_COPY_BYTES_MAX || !size_time.is_zero() {
+            break (lock, Command::Import { key: to.clone(), row, clock_lead_ms, replaces });
         }
-        Reply::Null => return Ok(Reply::from_bool(false)),
-        error => return Ok(error),
+        // The lock must outlast the copy, whose size was not known before. A sorted set has each member twice.
+        size_time = time_for_size(0, 2 * row.value.len());
+        guarded.deadline = Instant::now() + COMMAND_TIMEOUT.get();
     };
     let reply = execute(executor, Transaction::of(target, import), options).await?;
     if let Some(lock) = lock.filter(|_| reply == Reply::from_bool(true))

@@ -19,6 +19,7 @@ use crate::commands::evaluate::{as_timed_put, needs_row};
 use crate::resp::reply::Reply;
 use crate::storage::capacity::{ROW_STATE_BYTES, time_for_size};
 use crate::storage::diff::{change_ops, short_patch, to_expiry};
+use crate::storage::large_trees::{LargeTrees, commit_bytes_max};
 use crate::storage::names::{self, Resolved};
 use crate::storage::own_rows::OwnRows;
 use crate::storage::rows::{Row, RowSet, RowState};
@@ -292,7 +293,7 @@ impl<'a> Access<'a> {
         if self.resolved.keyspace.is_none() && !is_written {
             return Ok(None); // all rows were absent when the map was read
         }
-        let (keyspace, store, hidden) = (self.create().await?, &self.executor.store, rows.pages.take_writes());
+        let (keyspace, store, mut hidden) = (self.create().await?, &self.executor.store, rows.pages.take_writes());
         let values = rows.states.values().filter(|state| state.is_written).filter_map(|state| state.row.as_ref());
         let bytes = values.map(|row| &row.value).chain(hidden.values().flatten()).map(Bytes::len).sum();
         self.allow_size(rows.states.len() + hidden.len(), bytes);
@@ -344,6 +345,8 @@ impl<'a> Access<'a> {
         }
         // A forged root, or one that an old export has restored after a RENAME, must not change the pages of another key.
         let mut owners = rows.pages.take_owners();
+        let large =
+            if bytes > commit_bytes_max() { LargeTrees::take(&mut hidden, &owners) } else { LargeTrees::default() };
         for (key, value) in hidden.iter().map(|(key, value)| (key.clone(), value.clone())) {
             let condition = owners.remove(&key).map_or(Check::Always, Check::Value);
             match value {
@@ -358,8 +361,12 @@ impl<'a> Access<'a> {
         ops.extend(owners.into_iter().map(|(key, owner)| Op::Check { key, condition: Check::Value(owner) }));
         ops.rotate_left(row_count); // only the last write of a batch has the revision as its version
         ops.extend(checks);
-        let mut done = self.send_batch(keyspace, &ops).await;
+        let mut done = match large.is_empty() {
+            true => self.send_batch(keyspace, &ops).await,
+            false => Box::pin(self.send_after(&large, keyspace, &mut ops)).await,
+        };
         if let Err(failure) = &done
+            && large.is_empty()
             && let Some(batch_kind) = self.exemption(failure, rows, &hidden)
         {
             let options = RequestOptions { batch_kind, caller: Caller::Trusted, ..self.commit_options() };
@@ -368,7 +375,7 @@ impl<'a> Access<'a> {
         let failed =
             if let Err(Failure::Condition { operation, .. }) = done { ops.get(operation as usize) } else { None };
         self.isolation.end(failed);
-        if failed.is_some_and(|op| is_page_row(op.key())) {
+        if failed.is_some_and(|op| is_page_row(op.key()) && !matches!(op, Op::Delete { .. })) {
             Box::pin(self.check_roots_changed(rows)).await?;
         }
         let version = done.map_err(|failure| match failure {
@@ -393,6 +400,29 @@ impl<'a> Access<'a> {
     fn exemption(&self, failure: &Failure, rows: &RowSet, pages: &BTreeMap<Bytes, Option<Bytes>>) -> Option<Kind> {
         let Failure::Refusal { code: RefusalCode::DiskFull, .. } = failure else { return None };
         rows.kind_of_commit(pages).filter(|_| !self.is_shared) // one client's removals make no room for another's writes
+    }
+
+    /// Like [`Access::send_batch`], after the pages of large trees.
+    async fn send_after(
+        &mut self,
+        large: &LargeTrees,
+        keyspace: KeyspaceId,
+        ops: &mut Vec<Op>,
+    ) -> Result<Option<u64>, Failure> {
+        let store = &self.executor.store;
+        let done = match large.write(store, keyspace, || self.trusted()).await {
+            Ok(conditions) => {
+                ops.splice(..0, conditions);
+                self.send_batch(keyspace, ops).await
+            }
+            Err(failure) => Err(failure),
+        };
+        // A stalled shard would only delay the reply.
+        if let Err(Failure::Condition { .. } | Failure::Aborted { .. } | Failure::Refusal { .. }) = done {
+            large.abandon(store, keyspace, &RequestOptions::within(COMMAND_TIMEOUT.get())).await;
+            self.executor.new_trees.record(keyspace, ops.iter().map(Op::key));
+        }
+        done
     }
 
     /// Sends the operations of a commit. Returns the revision of their shard, if they have only one.

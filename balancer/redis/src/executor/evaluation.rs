@@ -6,6 +6,7 @@ use super::commit::{Access, Loaded, must_run_alone};
 use super::memory::exhausted;
 use super::transaction::{Committed, Request, Transaction};
 use crate::commands::command::Command;
+use crate::resp::reply::Reply;
 use crate::storage::capacity::{Capacity, thread_time, time_for_size};
 use crate::storage::loader::Loader;
 use crate::storage::rows::RowSet;
@@ -144,6 +145,17 @@ async fn run_on_thread(
     Ok(pass)
 }
 
+/// Returns the limit on the replies and the new values. A single command may store a collection of a larger size.
+fn result_bytes_max(commands: &[Command], reply: &Reply) -> usize {
+    match commands {
+        [Command::Export { .. }] => Capacity::Large.memory_bytes(),
+        [only] if !matches!(only, Command::Script(_)) && reply.bytes() <= REPLY_BYTES_MAX => {
+            Capacity::Large.memory_bytes()
+        }
+        _ => REPLY_BYTES_MAX,
+    }
+}
+
 /// Evaluates transactions in order, each with its seed, and encodes the changed collections. Returns the outcomes of the first ones: it
 /// stops when the round is full, or before a transaction that has set `abort` or needs more capacity.
 fn run<'a>(transactions: impl Iterator<Item = (&'a Transaction, u64)>, first_us: u64, rows: &mut RowSet) -> Pass {
@@ -177,8 +189,10 @@ fn run<'a>(transactions: impl Iterator<Item = (&'a Transaction, u64)>, first_us:
             }
             let (added_before, reply) = (rows.added_bytes, rows.run(command));
             pass.bytes += reply.bytes() + (rows.added_bytes - added_before);
-            if pass.bytes - bytes_before > REPLY_BYTES_MAX {
-                rows.abort = Some(format!("the replies and the new values are more than {REPLY_BYTES_MAX} bytes"));
+            let bytes = pass.bytes - bytes_before;
+            let bytes_max = if bytes > REPLY_BYTES_MAX { result_bytes_max(commands, &reply) } else { REPLY_BYTES_MAX };
+            if bytes > bytes_max {
+                rows.abort = Some(format!("the replies and the new values are more than {bytes_max} bytes: {bytes}"));
             } else if pass.bytes > rows.capacity.memory_bytes() {
                 rows.needed_capacity = rows.capacity.next().unwrap_or(Capacity::Large);
             } else if began.is_none() && rows.processed() - processed_before > INLINE_BYTES_MAX {

@@ -245,7 +245,8 @@ impl Sweep<'_> {
         Ok(Findings { trees: owners.len() as u32, with_garbage: with_garbage as u32 })
     }
 
-    /// Deletes the tree of an incomplete load if it makes no progress. `shkv load` writes the root last.
+    /// Deletes the tree of an incomplete load if it makes no progress. `shkv load` and [large
+    /// commits](crate::storage::large_trees) write the root last.
     async fn check_load(&mut self, owner: &Row) -> Result<(), Failure> {
         let load = (owner.key.to_vec(), owner.version);
         let since = self.earlier_loads.remove(&load);

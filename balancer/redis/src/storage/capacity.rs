@@ -39,6 +39,11 @@ impl Capacity {
         }
     }
 
+    /// Returns the least capacity with this much memory, or else the greatest.
+    pub(crate) fn for_bytes(bytes: usize) -> Self {
+        [Self::Inline, Self::Thread].into_iter().find(|it| bytes <= it.memory_bytes()).unwrap_or(Self::Large)
+    }
+
     /// Returns the capacity with more memory, if there is one.
     pub(crate) fn next(self) -> Option<Self> {
         match self {

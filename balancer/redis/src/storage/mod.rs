@@ -7,6 +7,7 @@ pub(crate) mod feed;
 pub(crate) mod footprint;
 pub mod import;
 pub(crate) mod key_watch;
+pub(crate) mod large_trees;
 pub(crate) mod listing;
 pub(crate) mod loader;
 pub(crate) mod names;

@@ -24,6 +24,8 @@ use std::time::Duration;
 
 /// Memory for an item of a decoded collection, besides its bytes.
 const ITEM_BYTES: usize = 32;
+/// Memory for a short item while a new collection is built.
+const BUILT_ITEM_BYTES: usize = 256;
 
 /// Bytes that a transaction may add above a quota, if it takes an item from a collection or adds none. New pages and their keys need
 /// some, and so does a worker that notes which job it has taken.
@@ -540,6 +542,17 @@ impl RowSet {
         })
     }
 
+    /// Prepares for a new collection of about this many items. It fails if the evaluation has to be repeated with more
+    /// capacity, so that the work is done only once, and not on a thread that serves connections.
+    pub(crate) fn expect_items(&mut self, count: usize) -> Result<(), Reply> {
+        let needed = Capacity::for_bytes(count.saturating_mul(BUILT_ITEM_BYTES));
+        if needed > self.capacity {
+            self.needed_capacity = self.needed_capacity.max(needed);
+            return Err(Reply::error("the command needs more memory"));
+        }
+        Ok(())
+    }
+
     /// Replaces a row by a new collection, or removes it if the collection is empty. Returns the number of items as a reply.
     pub(crate) fn put_collection(&mut self, key: &Bytes, contents: Contents) -> Reply {
         let count = contents.len();
@@ -561,6 +574,8 @@ impl RowSet {
     pub(crate) fn export(&mut self, key: &Bytes) -> Result<Option<Row>, Reply> {
         let Some(mut row) = self.row(key).cloned() else { return Ok(None) };
         if let Some(kind) = CollectionType::of(&row.value) {
+            let count = self.with_contents(key, kind, |contents| Ok(OpResult::unchanged(contents.len())))?;
+            self.expect_items(count)?;
             row.value = self.with_contents(key, kind, |contents| contents.whole_value().map(OpResult::unchanged))?;
         }
         Ok(Some(row))
@@ -574,6 +589,7 @@ impl RowSet {
                 if contents.tree().is_some_and(|tree| tree.has_pages()) {
                     return Err(Reply::error("the value refers to the pages of a collection"));
                 }
+                self.expect_items(contents.len())?;
                 self.put_collection(key, contents);
                 self.expire(key, expires);
             }

@@ -28,6 +28,11 @@ fn redis_commands_on_a_busy_key_end_in_time() {
 }
 
 #[test]
+fn large_copy_is_atomic_and_leaves_no_pages() {
+    assert_directed_valid(directed::LARGE_COPIES, 1);
+}
+
+#[test]
 fn blocked_clients_are_woken_without_polling() {
     assert_directed_valid(directed::BLOCKED_CLIENTS, 1);
 }

@@ -93,6 +93,9 @@ pub const FAULT_CHARGE_KEPT: u64 = 1_141;
 /// Fault for [`has_fault`]: the balancer deletes the pages of one Redis collection at a time.
 pub const FAULT_TREES_SWEPT_SINGLY: u64 = 1_047;
 
+/// Fault for [`has_fault`]: a tree that the balancer writes in several batches has no marker.
+pub const FAULT_LARGE_TREE_UNMARKED: u64 = 1_370;
+
 /// Fault for [`has_fault`]: the balancer drops a keyspace without closing its shards.
 pub const FAULT_DROP_NOT_CLOSED: u64 = 1_005;
 

@@ -45,7 +45,7 @@ const COLLECTION_WRITERS: usize = 6;
 const PAGES_LAG_MAX: Duration = Duration::from_secs(3);
 
 /// Keeps the rows in memory. A simulated flush takes a step for every few rows, which is too slow for these numbers.
-fn enlarge_buffers(run: &mut Run) {
+pub(super) fn enlarge_buffers(run: &mut Run) {
     run.cluster.tuning.table_bytes = 32 << 20;
     run.cluster.tuning.log_retain_bytes = 32 << 20;
     run.cluster.tuning.history_bytes = LARGE_HISTORY_BYTES;
@@ -182,7 +182,7 @@ async fn check_pages(keyspace: &Keyspace, kept: &BTreeSet<Bytes>) -> ClientResul
     }
 }
 
-async fn hidden_keys(keyspace: &Keyspace) -> Result<BTreeSet<Bytes>, shkv_client::Error> {
+pub(super) async fn hidden_keys(keyspace: &Keyspace) -> Result<BTreeSet<Bytes>, shkv_client::Error> {
     let mut rows = keyspace.scan(shkv_client::KeyRange::prefix(b"\xff\xffshkv")).keys_only().rows();
     let mut keys = BTreeSet::new();
     while let Some(row) = rows.next().await? {

@@ -19,6 +19,7 @@ mod idempotency;
 mod in_flight;
 mod isolation;
 mod jobs;
+mod large_copies;
 mod late_attempts;
 mod leaders;
 mod members;
@@ -68,6 +69,7 @@ pub use idempotency::IDEMPOTENCY_KEYS;
 pub use in_flight::{ENTRIES_IN_FLIGHT, OVERWRITTEN_ENTRIES};
 pub use isolation::{CHAINED_SCRIPTS, FLUSHES_BESIDE_TRANSACTIONS, LISTING_SCRIPTS, WATCHED_LOCK};
 pub use jobs::{KILLED_RESTORES, LATE_CLOSES};
+pub use large_copies::LARGE_COPIES;
 pub use late_attempts::LATE_ATTEMPTS;
 pub use leaders::{
     COMMAND_IN_FAILOVER, DISCONNECTED_LEADER, FAILED_TRANSFER, FROZEN_LEADER, RESTARTED_VOTERS, SLOW_READS, TRANSFERS,
@@ -99,7 +101,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 100] = [
+pub const ALL: [Scenario; 102] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -139,6 +141,7 @@ pub const ALL: [Scenario; 100] = [
     ISOLATED_WRONG_CLOCK,
     FAST_LEADER_CLOCKS,
     BUSY_SWEEP,
+    LARGE_COPIES,
     BLOCKED_CLIENTS,
     BACKUPS,
     RANGES,

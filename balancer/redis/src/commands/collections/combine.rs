@@ -15,6 +15,13 @@ use crate::storage::rows::RowSet;
 use crate::storage::tree;
 use bytes::Bytes;
 use indexmap::IndexMap;
+use shkv_proto::limits::VALUE_BYTES_MAX;
+use shkv_proto::message::NEVER;
+
+/// Number of members above which a union is not merged into its target. Few so large changes fit into a commit.
+const MERGED_MEMBERS_MAX: usize = 10_000;
+/// Maximum size of the pages that a merge changes. It leaves a commit room for their keys, and for new pages.
+const MERGED_BYTES_MAX: usize = VALUE_BYTES_MAX / 8 * 7;
 
 /// A command that may have several keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -232,6 +239,7 @@ impl MultiKeyCommand {
             }
             Self::StoreRange { from, to, query } => {
                 let found = rows.with_sorted(from, |sorted| Ok(OpResult::unchanged(query.of(sorted)?)))?;
+                rows.expect_items(found.len())?;
                 Ok(rows.put_collection(to, Contents::Sorted(Sorted::new(&found, &rows.pages))))
             }
             Self::Combine(combine) => combine.run(rows),
@@ -335,8 +343,67 @@ impl Combine {
             CombineKind::Intersection => (0..lengths.len()).min_by_key(|at| lengths[*at]),
             CombineKind::Difference => Some(0),
         };
+        if let ResultUse::Store { to } = &self.output {
+            if let Some(reply) = self.merge(rows, to, &lengths)? {
+                return Ok(reply);
+            }
+            rows.expect_items(whole.map_or_else(|| lengths.iter().sum(), |at| lengths[at]))?;
+        }
         let candidates = whole.map(|at| Self::read(rows, &self.from[at], None)).transpose()?;
-        let mut all = tree::all(self.from.iter().map(|operand| Self::read(rows, operand, candidates.as_ref())))?;
+        let mut found = self.members(rows, candidates.as_ref())?;
+        Ok(match &self.output {
+            ResultUse::Count { max: 0 } => Reply::Int(found.len() as i64),
+            ResultUse::Count { max } => Reply::Int(found.len().min(*max) as i64),
+            ResultUse::Members { with_scores } if self.is_sorted => {
+                found.sort_unstable_by(|a, b| (a.1, &a.0).cmp(&(b.1, &b.0)));
+                member_replies(found, *with_scores)
+            }
+            ResultUse::Members { .. } => Reply::Set(found.into_iter().map(|(member, _)| Reply::Bulk(member)).collect()),
+            ResultUse::Store { to } if self.is_sorted => {
+                rows.put_collection(to, Contents::Sorted(Sorted::new(&found, &rows.pages)))
+            }
+            ResultUse::Store { to } => {
+                let members = found.into_iter().map(|(member, _)| (member, Bytes::new()));
+                rows.put_collection(to, Contents::Set(Fields::Flat(members.collect())))
+            }
+        })
+    }
+
+    /// Stores a union by changing its target, if that is an operand with pages, and the others are small. Returns
+    /// `None`, and has changed nothing, if the whole result has to be stored.
+    fn merge(&self, rows: &mut RowSet, to: &Bytes, lengths: &[usize]) -> Result<Option<Reply>, Reply> {
+        let is_target = |(key, weight): &(Bytes, Score)| key == to && weight.number() == 1.0;
+        let Some(target) = self.from.iter().position(is_target) else { return Ok(None) };
+        let kind = if self.is_sorted { CollectionType::SortedSet } else { CollectionType::Set };
+        let is_paged = |it: &mut Contents| it.kind() == kind && it.tree().is_some_and(|tree| tree.has_pages());
+        let other_members = lengths.iter().sum::<usize>() - lengths[target];
+        if self.operation != CombineKind::Union
+            || other_members > MERGED_MEMBERS_MAX
+            || !rows.with_contents(to, kind, |contents| Ok(OpResult::unchanged(is_paged(contents))))?
+        {
+            return Ok(None);
+        }
+        let others = self.from.iter().enumerate().filter(|(at, _)| *at != target);
+        let others = tree::all(others.map(|(_, operand)| Self::read(rows, operand, None)))?;
+        let members = self.members(rows, Some(&others.into_iter().flatten().collect()))?;
+        let length = rows.with_contents(to, kind, |contents| {
+            let Some(merged) = merged(contents, &members)? else { return Ok(OpResult::unchanged(None)) };
+            *contents = merged;
+            Ok(OpResult::changed(Some(contents.len()), true))
+        })?;
+        if length.is_some() {
+            rows.expire(to, NEVER);
+        }
+        Ok(length.map(|length| Reply::Int(length as i64)))
+    }
+
+    /// Returns the members of the result. With `candidates`, other members may be left out.
+    fn members(
+        &self,
+        rows: &mut RowSet,
+        candidates: Option<&IndexMap<Bytes, f64>>,
+    ) -> Result<Vec<(Bytes, Score)>, Reply> {
+        let mut all = tree::all(self.from.iter().map(|operand| Self::read(rows, operand, candidates)))?;
         let mut found = all.remove(0);
         match self.operation {
             CombineKind::Union => {
@@ -360,24 +427,7 @@ impl Combine {
                 all.iter().for_each(|other| found.retain(|member, _| !other.contains_key(member)));
             }
         }
-        let mut found: Vec<(Bytes, Score)> =
-            found.into_iter().map(|(member, score)| (member, Score::new(score))).collect();
-        Ok(match &self.output {
-            ResultUse::Count { max: 0 } => Reply::Int(found.len() as i64),
-            ResultUse::Count { max } => Reply::Int(found.len().min(*max) as i64),
-            ResultUse::Members { with_scores } if self.is_sorted => {
-                found.sort_unstable_by(|a, b| (a.1, &a.0).cmp(&(b.1, &b.0)));
-                member_replies(found, *with_scores)
-            }
-            ResultUse::Members { .. } => Reply::Set(found.into_iter().map(|(member, _)| Reply::Bulk(member)).collect()),
-            ResultUse::Store { to } if self.is_sorted => {
-                rows.put_collection(to, Contents::Sorted(Sorted::new(&found, &rows.pages)))
-            }
-            ResultUse::Store { to } => {
-                let members = found.into_iter().map(|(member, _)| (member, Bytes::new()));
-                rows.put_collection(to, Contents::Set(Fields::Flat(members.collect())))
-            }
-        })
+        Ok(found.into_iter().map(|(member, score)| (member, Score::new(score))).collect())
     }
 
     /// Returns the members of an operand with their weighted scores. With `candidates`, other members may be left out.
@@ -410,6 +460,22 @@ impl Combine {
             Ok(OpResult::unchanged(found.into_iter().map(|(member, score)| (member, weighted(score))).collect()))
         })
     }
+}
+
+/// Returns a set or a sorted set with further members and scores, unless that changes too many pages.
+fn merged(contents: &Contents, members: &[(Bytes, Score)]) -> Result<Option<Contents>, Reply> {
+    let mut merged = contents.clone();
+    match &mut merged {
+        Contents::Set(set) => drop(tree::all(members.iter().map(|(member, _)| set.set(member, Bytes::new())))?),
+        Contents::Sorted(sorted) => {
+            tree::all(members.iter().map(|(member, score)| match sorted.score(member)? {
+                Some(before) if before.number().to_bits() == score.number().to_bits() => Ok(()),
+                before => sorted.set(member, before, *score),
+            }))?;
+        }
+        Contents::Hash(_) | Contents::List(_) | Contents::Stream(_) => return Err(wrong_type()),
+    }
+    Ok(merged.tree().is_some_and(|tree| tree.changed_bytes() <= MERGED_BYTES_MAX).then_some(merged))
 }
 
 impl Aggregate {

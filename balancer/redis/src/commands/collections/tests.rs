@@ -4,6 +4,7 @@ use super::super::command::tests::parsed;
 use super::super::evaluate::tests::check_transcript;
 use super::*;
 use crate::commands::evaluate::tests::shown;
+use crate::storage::capacity::Capacity;
 use crate::storage::encoding::{FLAT_BYTES_MAX, tree_in};
 use proptest::prelude::*;
 
@@ -324,6 +325,35 @@ fn large_flat_collection_is_converted_by_its_next_write() {
     rows.write_back_all();
     assert!(tree_in(&rows.row(&key).unwrap().value).is_some());
     assert_eq!(run(&mut rows, "LLEN l"), Reply::Int(2));
+}
+
+#[test]
+fn merge_into_a_large_collection_writes_few_pages() {
+    let words = |numbers: std::ops::Range<usize>, score: &str| -> String {
+        numbers.map(|number| format!("{score} member{number:030}")).collect()
+    };
+    for (add, score, union, read) in [
+        ("ZADD", " 2", "ZUNIONSTORE # 3 new all new WEIGHTS 3 1 0.5", "ZRANGE # 0 -1 WITHSCORES"),
+        ("SADD", "", "SUNIONSTORE # new all", "SORT # ALPHA"),
+    ] {
+        let mut rows = RowSet::default();
+        rows.capacity = Capacity::Large;
+        run(&mut rows, &format!("{add} all{}", words(0..10_000, score)));
+        run(&mut rows, &format!("{add} new{}", words(9_998..10_002, score)));
+        run(&mut rows, "EXPIRE all 100");
+        let written_pages = |rows: &mut RowSet| {
+            rows.write_back_all();
+            rows.pages.take_writes().len()
+        };
+        written_pages(&mut rows);
+        let [copied, merged] = ["other", "all"].map(|target| {
+            assert_eq!(run(&mut rows, &union.replace('#', target)), Reply::Int(10_002));
+            (written_pages(&mut rows), run(&mut rows, &read.replace('#', target)))
+        });
+        assert!(copied.0 > 100 && merged.0 < 20, "{union}: {} and {} pages", copied.0, merged.0);
+        assert!(copied.1 == merged.1, "{union}");
+        assert_eq!(run(&mut rows, "TTL all"), Reply::Int(-1));
+    }
 }
 
 #[test]

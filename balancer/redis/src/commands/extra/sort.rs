@@ -47,6 +47,12 @@ pub(super) fn run(rest: &mut Arguments<'_>, rows: &mut RowSet) -> Result<Reply, 
         }
     }
     let (offset, count) = sort.limit.unwrap_or((0, -1));
+    if sort.target.is_some()
+        && count < 0
+        && let Ok(items) = rows.with_contents(&key, CollectionType::List, |it| Ok(OpResult::unchanged(it.len())))
+    {
+        rows.expect_items(items)?;
+    }
     let elements = sort.ordered(&key, rows)?.into_iter().skip(offset.max(0) as usize);
     let elements: Vec<Bytes> = elements.take(usize::try_from(count).unwrap_or(usize::MAX)).collect();
     let values = match &sort.gets[..] {

@@ -116,6 +116,17 @@ impl Tree {
         self.source.bytes_below(&self.root, SAMPLED_CHILDREN[0])
     }
 
+    /// Returns the size of the nodes that [`Tree::store`] would write.
+    pub(crate) fn changed_bytes(&self) -> usize {
+        fn bytes_from(node: &Node) -> usize {
+            let Node::Inner { children, .. } = node else { return node.bytes() };
+            let changed =
+                |child: &Child| if let Link::Changed { node, .. } = &child.link { bytes_from(node) } else { 0 };
+            node.bytes() + children.iter().map(|child| changed(&child)).sum::<usize>()
+        }
+        bytes_from(&self.root)
+    }
+
     /// Returns the number of items whose key is less than `key`.
     pub(crate) fn rank(&self, key: &[u8]) -> Result<usize, Reply> {
         Ok(self.source.find(&self.root, key)?.0)
