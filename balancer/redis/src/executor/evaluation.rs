@@ -195,7 +195,11 @@ fn run<'a>(transactions: impl Iterator<Item = (&'a Transaction, u64)>, first_us:
                 rows.abort = Some(format!("the replies and the new values are more than {bytes_max} bytes: {bytes}"));
             } else if pass.bytes > rows.capacity.memory_bytes() {
                 rows.needed_capacity = rows.capacity.next().unwrap_or(Capacity::Large);
-            } else if began.is_none() && rows.processed() - processed_before > INLINE_BYTES_MAX {
+            } else if began.is_none()
+                && rows.processed() - processed_before > INLINE_BYTES_MAX
+                // Finished work would only be done twice.
+                && (rows.is_incomplete() || committed.replies.len() + 1 < commands.len())
+            {
                 rows.needed_capacity = rows.needed_capacity.max(Capacity::Thread);
             }
             if rows.abort.is_some() || rows.needed_capacity > rows.capacity {
@@ -220,4 +224,26 @@ fn run<'a>(transactions: impl Iterator<Item = (&'a Transaction, u64)>, first_us:
         rows.write_back_all();
     }
     pass
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::command::tests::parsed;
+    use crate::storage::encoding::{Collection, CollectionType};
+    use crate::storage::rows::Row;
+
+    #[test]
+    fn only_unfinished_work_moves_to_a_thread() {
+        let mut list = Collection::new(CollectionType::List, 0);
+        list.item(&vec![0; INLINE_BYTES_MAX]);
+        let row = Row { value: list.into_value(), expires: shkv_proto::message::NEVER };
+        for (count, capacity) in [(1, Capacity::Inline), (2, Capacity::Thread)] {
+            let mut rows = RowSet::default();
+            rows.load("list".into(), Some((1, row.clone())));
+            let commands = vec![parsed("LPOS list none").unwrap().unwrap(); count];
+            run([(&Transaction { commands, ..Transaction::default() }, 0)].into_iter(), 0, &mut rows);
+            assert_eq!(rows.needed_capacity, capacity);
+        }
+    }
 }
