@@ -1,7 +1,7 @@
 //! The ledger of the free space on the data directory's disk, and stopping the node if the disk fails.
 //!
-//! Free space is what the file system reports, and the file of the margin. Work reserves the most that it can write,
-//! and must leave the *floor* of its [`Purpose`] to more urgent work.
+//! Free space is what the file system reports. Work reserves the most that it can write, and must leave the *floor* of
+//! its [`Purpose`] to more urgent work.
 
 use crate::Tuning;
 use crate::disk::allowance::{Allowance, Charge, Shares};
@@ -9,7 +9,6 @@ use crate::disk::data_dir::DataDir;
 use crate::disk::redb_space::RedbSpace;
 use parking_lot::Mutex;
 use shkv_proto::ShardId;
-use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::watch;
@@ -26,8 +25,6 @@ const MARGIN_BYTES_MIN: u64 = 2 * DELETES_BYTES;
 /// The fractions of the remaining space below the margin that two of the [`Shares`] get.
 const VERSIONS_DIVISOR: u64 = 4;
 const RECORDS_DIVISOR: u64 = 8;
-/// The fraction of the free space that two segments of the log take. They reserve nothing.
-const LOG_DIVISOR: u64 = 8;
 
 /// What space is used for, from the least urgent to the most urgent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -62,8 +59,6 @@ pub struct DiskSpace {
     pub fail: Box<dyn Fn(String) + Send + Sync>,
     history_disk_bytes: u64,
     redb: Arc<RedbSpace>,
-    /// Locked while the file changes or `free` is updated, so that its bytes count exactly once.
-    margin: Mutex<MarginFile>,
     free: AtomicU64,
     reserved: AtomicU64,
     stalls: AtomicU64,
@@ -72,13 +67,6 @@ pub struct DiskSpace {
     was_full: AtomicBool,
     is_freeing: AtomicBool,
     has_stopped_flushes: AtomicBool,
-}
-
-/// The file that keeps the margin from other programs.
-#[derive(Default)]
-struct MarginFile {
-    /// Whether its creation has failed for another reason than a lack of space. It is not tried again.
-    has_failed: bool,
 }
 
 /// Space that no other work gets until this is dropped.
@@ -148,7 +136,6 @@ impl DiskSpace {
             fail,
             history_disk_bytes: tuning.history_disk_bytes,
             redb,
-            margin: Mutex::default(),
             free: AtomicU64::new(u64::MAX),
             reserved: AtomicU64::new(0),
             stalls: AtomicU64::new(0),
@@ -189,29 +176,7 @@ impl DiskSpace {
         let add =
             |reserved: u64| reserved.checked_add(bytes).filter(|sum| available >= if frees { bytes } else { *sum });
         self.reserved.try_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
-        let reservation = Reservation { space: self.clone(), bytes };
-        if self.needs_margin() {
-            self.release_margin();
-        }
-        // Some file systems return the space of the margin only later.
-        (self.last_free_bytes() >= bytes).then_some(reservation)
-    }
-
-    /// Returns whether the reservations and the log may not fit beside the file of the margin.
-    fn needs_margin(&self) -> bool {
-        let free = self.last_free_bytes();
-        let beside = (free - free / LOG_DIVISOR).saturating_sub(self.floor_bytes(Purpose::Maintain));
-        self.reserved.load(Ordering::Relaxed) >= beside
-    }
-
-    /// Removes the file of the margin. Called only when work needs its space: a program that is still filling the disk
-    /// would take that, too.
-    pub fn release_margin(&self) {
-        let _margin = self.margin.lock();
-        if self.data_dir.margin_bytes() > 0 {
-            self.data_dir.remove_margin();
-            self.free.store(self.data_dir.free_bytes(), Ordering::Relaxed);
-        }
+        Some(Reservation { space: self.clone(), bytes })
     }
 
     /// Returns whether the disk is above a floor. This admits writes, whose space their flush reserves.
@@ -265,24 +230,9 @@ impl DiskSpace {
         self.is_freeing.load(Ordering::Relaxed)
     }
 
-    /// Reads the free space. Creates the file of the margin if there is space for puts.
+    /// Reads the free space.
     pub fn refresh(&self) {
-        let mut margin = self.margin.lock();
-        let held_bytes = self.data_dir.margin_bytes();
-        self.free.store(self.data_dir.free_bytes().saturating_add(held_bytes), Ordering::Relaxed);
-        let margin_bytes = self.floor_bytes(Purpose::Maintain);
-        let is_missing = held_bytes < margin_bytes && !margin.has_failed;
-        if is_missing
-            && self.admits(Purpose::Grow)
-            && !self.needs_margin()
-            && let Err(error) = self.data_dir.create_margin(margin_bytes)
-            && !matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
-        {
-            let data = self.data_dir.path().display();
-            tracing::warn!("{data}: cannot preallocate the margin, so other programs can take its space: {error}");
-            margin.has_failed = true;
-        }
-        drop(margin);
+        self.free.store(self.data_dir.free_bytes(), Ordering::Relaxed);
         if self.admits(Purpose::Maintain) && self.allowance_holds.load(Ordering::Relaxed) == 0 {
             *self.allowance.lock() = Allowance::default();
         }
@@ -351,36 +301,13 @@ pub fn fail_once(reason: watch::Sender<Option<String>>) -> Box<dyn Fn(String) + 
 mod tests {
     use super::*;
     use crate::disk::allowance::ChargeKind;
-    use crate::disk::data_dir::{LocalDataDir, MARGIN};
-    use std::os::unix::fs::MetadataExt;
+    use crate::disk::data_dir::LocalDataDir;
 
     fn with_free_mib(free_mib: u64) -> Arc<DiskSpace> {
         let space =
             DiskSpace::new(Arc::new(LocalDataDir("".into())), Arc::default(), &Tuning::default(), Box::new(drop));
         space.free.store(free_mib << 20, Ordering::Relaxed);
         Arc::new(space)
-    }
-
-    /// Returns the ledger of a real directory, with a margin of 1 MiB.
-    fn in_folder(folder: &std::path::Path) -> Arc<DiskSpace> {
-        let tuning = Tuning { disk_reserve_bytes: 2 << 20, ..Tuning::default() };
-        Arc::new(DiskSpace::new(Arc::new(LocalDataDir(folder.into())), Arc::default(), &tuning, Box::new(drop)))
-    }
-
-    #[test]
-    fn margin_is_a_file_until_work_needs_its_space() {
-        let folder = tempfile::tempdir().unwrap();
-        let space = in_folder(folder.path());
-        let file_bytes = || folder.path().join(MARGIN).metadata().ok().map(|file| file.blocks() * 512);
-        space.refresh();
-        assert!(file_bytes() >= Some(1 << 20));
-        space.free.store(3 << 19, Ordering::Relaxed);
-        drop(space.reserve(Purpose::Free, 64 << 10).unwrap());
-        assert!(file_bytes().is_some(), "the work fits beside it");
-        drop(space.reserve(Purpose::Free, 512 << 10).unwrap());
-        assert_eq!(file_bytes(), None);
-        space.refresh();
-        assert!(file_bytes() >= Some(1 << 20));
     }
 
     #[test]
@@ -405,8 +332,7 @@ mod tests {
 
     #[test]
     fn allowance_for_a_full_follower_is_not_renewed_by_the_own_disk() {
-        let folder = tempfile::tempdir().unwrap();
-        let space = in_folder(folder.path());
+        let space = with_free_mib(1_000);
         let overwrite = [Charge { kind: ChargeKind::Value(b"row"), bytes: 1 << 20 }];
         let take = || {
             space.refresh();
