@@ -41,7 +41,7 @@ impl fmt::Debug for MemberReports {
     }
 }
 
-/// Returns the reports of the live nodes, and forgets the others.
+/// Returns the reports of the live nodes, and drops the others.
 fn current(cluster: &Cluster) -> BTreeMap<NodeId, Report> {
     let mut reports = cluster.member_reports.by_node.lock();
     cluster.health(|health, now| reports.retain(|node, _| health.is_live(*node, now)));

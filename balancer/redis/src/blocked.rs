@@ -79,7 +79,7 @@ struct Client<T> {
 #[derive(Debug, Default)]
 struct Queue {
     tickets: BTreeSet<u64>,
-    /// Number of clients that were served since one has found nothing. A write does not tell how many entries a group
+    /// Number of clients that were served since one has found nothing. A write does not report how many entries a group
     /// has to deliver, so it wakes this many. That doubles with each round, until the entries run out.
     served: usize,
 }

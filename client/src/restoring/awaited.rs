@@ -7,7 +7,7 @@ use crate::error::Error;
 use shkv_proto::Kind;
 use shkv_proto::message::{AWAITED_MOMENT, RefusalCode};
 
-/// Assigns the shards that no restore has taken over to that of `moment`, without opening them.
+/// Assigns the shards that no restore has taken over to the restore of `moment`, without opening them.
 ///
 /// # Errors
 /// [`Error::Refused`] if another restore was faster; [`Error::Unavailable`].
@@ -17,7 +17,7 @@ pub(super) async fn take_over(client: &Client, keyspace: &ClosedKeyspace, moment
         let revision = scan_keys(client, keyspace, *shard, (vec![], None)).await?.revision;
         match client.restore_state((keyspace.id, *shard)).await? {
             Some(state) if state.moment == AWAITED_MOMENT => {
-                replace(client, keyspace, *shard, moment, revision).await?
+                replace(client, keyspace, *shard, moment, revision).await?;
             }
             Some(state) if state.moment == moment => {}
             Some(_) | None => return Err(taken_over(&keyspace.name)),

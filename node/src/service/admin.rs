@@ -183,9 +183,8 @@ fn first_state(start: ShardStart) -> Result<Vec<u8>, Failure> {
     if !start.is_closed {
         return Ok(vec![]);
     }
-    let mut state = ShardState::default();
-    state.restore = Some(Box::new(RestoreState { moment: AWAITED_MOMENT.into(), is_complete: false }));
-    state.encode().map_err(|error| Failure::malformed(&error))
+    let restore = Some(Box::new(RestoreState { moment: AWAITED_MOMENT.into(), is_complete: false }));
+    ShardState { restore, ..ShardState::default() }.encode().map_err(|error| Failure::malformed(&error))
 }
 
 async fn create_replica(shared: &Arc<Shared>, create: CreateReplica, start: ShardStart) -> Result<(), Failure> {

@@ -27,7 +27,7 @@ pub(super) enum Writes<'a> {
 }
 
 impl Writes<'_> {
-    /// Returns the ids for which the commands take a place, and those of the barriers that they wait for besides.
+    /// Returns the ids for which the commands take a place, and the ids of further barriers that they wait for.
     fn ids(self) -> (Vec<u64>, Vec<u64>) {
         let barrier = |database: usize| u64::MAX - database as u64;
         match self {

@@ -1,6 +1,6 @@
 //! Writes the pages of large new trees before a commit, which then needs only their roots.
 //!
-//! No row refers to such a tree until that commit, so readers see the old collection or the new one. Meanwhile the tree
+//! No row refers to such a tree until that commit, so readers see the old collection or the new one. Until then the tree
 //! has a [marker](load_marker_key), like one that `shkv load` writes. The [sweep](crate::executor::sweep) keeps a
 //! marked tree while the row of its owner changes, and otherwise deletes the marker first. Each later batch and the
 //! commit require the marker, so no root refers to a tree that has lost pages.
@@ -112,7 +112,7 @@ fn value_bytes(op: &Op) -> usize {
     op.value().map_or(0, Bytes::len)
 }
 
-/// Converts the failure of a batch of pages to that of its command.
+/// Converts the failure of a batch of pages to the failure of its command.
 fn not_executed(failure: Failure) -> Failure {
     match failure {
         Failure::Condition { .. } => Failure::aborted("the pages of a new collection were deleted"),

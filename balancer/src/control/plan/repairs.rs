@@ -1,4 +1,4 @@
-//! Gives up a change that cannot end, so that it does not block the replacement of a lost voter. Pure.
+//! Abandons a change that cannot end, so that it does not block the replacement of a lost voter. Pure.
 
 use super::{LeaderReport, Planner};
 use shkv_proto::map::{ReplicaInfo, ReplicaRole, ShardInfo};

@@ -151,11 +151,11 @@ impl Pending {
         self.release_permit(number);
     }
 
-    /// Ends the deferral if its commands are answered. Returns those that a muted connection will not resume.
+    /// Ends the deferral if its commands are answered. Returns the requests that a muted connection will not resume.
     pub(super) fn update_deferral(&mut self) -> Vec<Request> {
         let abandoned = if self.is_muted { self.give_up() } else { BTreeMap::new() };
         abandoned.keys().for_each(|number| self.answer(*number, Reply::Null));
-        while self.is_muted && self.next().is_some() {} // nobody gets these replies
+        while self.is_muted && self.next().is_some() {} // these replies are not sent
         self.deferral.take_if(|_| self.unanswered == 0);
         abandoned.into_values().flatten().collect()
     }
@@ -170,7 +170,7 @@ impl Pending {
     }
 
     /// Removes the commands of the planned round, which ends before a read. The caller must complete each of them.
-    /// With `is_single`, it has no second request. Returns `None` if the connection was muted meanwhile.
+    /// With `is_single`, it has no second request. Returns `None` if the connection was muted since the plan.
     pub(in crate::connection) fn start_round(&mut self, memory: Charge, is_single: bool) -> Option<Round> {
         let mut deferral = self.deferral.take()?;
         deferral.reserved_bytes = deferral.next_round_reads() * deferral.reply_bytes;

@@ -67,7 +67,7 @@ struct Rig {
     recorded: usize,
     /// The replies in the outbox. Each is a position in `executed`, or -1 for a refusal.
     sent: Vec<i64>,
-    /// Number of those that were flushed.
+    /// Number of flushed replies.
     flushed: usize,
 }
 
@@ -104,7 +104,7 @@ impl Rig {
             NoMemory(number) => self.execute(number, false),
             Resume => self.resume(),
             GiveUp => {
-                self.pending.give_up().into_keys().for_each(|it| self.complete(it, Answer::Reply(Reply::Int(-1))))
+                self.pending.give_up().into_keys().for_each(|it| self.complete(it, Answer::Reply(Reply::Int(-1))));
             }
             Reset => self.pending.mute(),
         }
