@@ -30,6 +30,8 @@ impl Writes<'_> {
     /// Returns the ids for which the commands take a place, and the ids of further barriers that they wait for.
     fn ids(self) -> (Vec<u64>, Vec<u64>) {
         let barrier = |database: usize| u64::MAX - database as u64;
+        // A copy locks its source while it writes its target. A swap or another copy would wait for it in a cycle.
+        let two_databases = barrier(DATABASES.len());
         match self {
             Self::Keys(_, keys) if has_fault(FAULT_FLUSH_OVERTAKEN) => (keys(), vec![]),
             Self::Keys(database, keys) => (keys(), vec![barrier(database)]),
@@ -37,9 +39,11 @@ impl Writes<'_> {
                 DatabaseCommand::List(_) => (vec![], vec![]),
                 DatabaseCommand::Flush { all: true } => ((0..DATABASES.len()).map(barrier).collect(), vec![]),
                 DatabaseCommand::Flush { all: false } => (vec![barrier(own)], vec![]),
-                DatabaseCommand::Swap(both) => (both.map(barrier).into(), vec![]),
+                DatabaseCommand::Swap([one, other]) => (vec![barrier(*one), barrier(*other), two_databases], vec![]),
                 DatabaseCommand::Copy { from, to, database, .. } => {
-                    (vec![key_id(own, from), key_id(*database, to)], vec![barrier(own), barrier(*database)])
+                    let mut keys = vec![key_id(own, from), key_id(*database, to)];
+                    keys.extend((own != *database).then_some(two_databases));
+                    (keys, vec![barrier(own), barrier(*database)])
                 }
             },
         }
@@ -162,6 +166,18 @@ mod tests {
         assert!(table.has(1) && !table.has(2));
         drop((last, other));
         assert!(table.is_empty.load(Ordering::Acquire));
+    }
+
+    #[tokio::test]
+    async fn swap_waits_for_a_copy_to_another_database() {
+        let table = WaitingWrites::new(TaskTracker::new());
+        let enter = |command| table.enter(Some(Writes::Databases(0, &command)), || ()).0;
+        let copy = enter(DatabaseCommand::Copy { from: "a".into(), to: "b".into(), database: 1, replaces: true });
+        assert!(table.may_skip(Writes::Keys(1, &|| vec![key_id(1, b"c")])));
+        let mut swap = enter(DatabaseCommand::Swap([0, 1]));
+        assert_eq!(swap.reached().now_or_never(), None);
+        drop(copy);
+        assert_eq!(swap.reached().now_or_never(), Some(()));
     }
 
     #[tokio::test]
