@@ -282,11 +282,13 @@ fn short_scans_have_the_slots_of_a_master_killed_meanwhile() {
 #[test]
 fn each_member_reports_a_master_that_its_layout_lacked() {
     let mut members = Members::with_slots(FLAGS);
+    // The slots of an empty database follow each report of a leader, so the third master could lose them again.
+    members.fill();
     members.running.remove(2).kill();
     wait_for_blocking("two masters remain", || [0, 1].map(|at| members.info(at, "size")), |sizes| *sizes == [2; 2]);
     let readers = [0, 1].map(|at| Raw::start(&members.cluster_port(at), "CLUSTER SLOTS\r\nPING", "+PONG"));
     members.running.push(members.start_one(2));
-    wait_for_blocking("it is a master again", || members.info(1, "size"), |size| *size == 3);
+    wait_for_blocking("it is a master again", || [0, 1].map(|at| members.info(at, "size")), |sizes| *sizes == [3; 2]);
     // Only one of them has lost a shard.
     for mut reader in readers {
         reader.send("SCAN 0");
