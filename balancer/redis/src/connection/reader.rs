@@ -21,7 +21,7 @@ use crate::commands::blocking::BlockingCommand;
 use crate::commands::command::Command;
 use crate::commands::role::Role;
 use crate::monitoring::{Call, Origin};
-use crate::resp::parse::{Parser, Request};
+use crate::resp::parse::{Parser, Request, payload_bytes_max};
 use crate::resp::reply::Reply;
 use crate::script::{self, Preparation};
 use crate::tracking::{ReplyKeys, Settings};
@@ -342,7 +342,9 @@ impl Reader {
                 Request::TooLarge(bytes) => {
                     self.session.abort_transaction();
                     Action::Reply(Reply::error(format_args!(
-                        "the command has {bytes} bytes; the limit is {COMMAND_BYTES_MAX}, and {VALUE_BYTES_MAX} for a value"
+                        "the command has {bytes} bytes; the limit is {COMMAND_BYTES_MAX}, and {VALUE_BYTES_MAX} for a value, or \
+                         {} for the payload of RESTORE",
+                        payload_bytes_max()
                     )))
                 }
             };

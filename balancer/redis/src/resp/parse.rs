@@ -5,6 +5,7 @@
 
 use crate::{ARGUMENTS_MAX, COMMAND_BYTES_MAX, INLINE_BYTES_MAX};
 use bytes::{Buf, Bytes, BytesMut};
+use shkv_net::memory::Pool;
 use shkv_proto::limits::VALUE_BYTES_MAX;
 use std::ops::Range;
 
@@ -18,6 +19,11 @@ const SKIPPED_BYTES_MAX: usize = 512 << 20;
 const LENGTH_LINE_BYTES_MAX: usize = 32;
 /// First words of lines of HTTP requests. A malicious web page can make a browser send a request to this port, with commands in its body.
 const HTTP_FIRST_WORDS: [&[u8]; 2] = [b"post", b"host:"];
+
+/// Returns the maximum size of the payload of `RESTORE`. With the usual budget, that is the largest reply of `DUMP`.
+pub(crate) fn payload_bytes_max() -> usize {
+    VALUE_BYTES_MAX.max(Pool::Requests.bytes() / 10)
+}
 
 /// A parsed request.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -157,7 +163,8 @@ impl Parser {
             return Err(ProtocolError::UnauthenticatedLength);
         }
         let total = self.too_large.unwrap_or(self.at).saturating_add(length);
-        if self.too_large.is_some() || length > VALUE_BYTES_MAX || total > COMMAND_BYTES_MAX {
+        let is_large = length > VALUE_BYTES_MAX || total > COMMAND_BYTES_MAX;
+        if self.too_large.is_some() || (is_large && !self.fits_as_restore(buffer, length)) {
             self.too_large = Some(total);
             self.arguments.clear();
             buffer.advance(self.at);
@@ -172,6 +179,16 @@ impl Parser {
         self.arguments.push(self.at..end);
         self.at = end + 2;
         Ok(true)
+    }
+
+    /// Returns whether the command is a `RESTORE` that may have its next argument. Its payload is a whole collection.
+    #[cold]
+    fn fits_as_restore(&self, buffer: &[u8], length: usize) -> bool {
+        const PAYLOAD: usize = 3;
+        let length_max = if self.arguments.len() == PAYLOAD { payload_bytes_max() } else { VALUE_BYTES_MAX };
+        self.arguments.first().is_some_and(|name| buffer[name.clone()].eq_ignore_ascii_case(b"RESTORE"))
+            && length <= length_max
+            && self.at + length <= payload_bytes_max() + (COMMAND_BYTES_MAX - VALUE_BYTES_MAX)
     }
 
     /// Parses a line that consists of a type byte and a number. Returns `None` if it is incomplete.
@@ -300,6 +317,23 @@ mod tests {
             found.extend(all(&mut parser, &mut buffer).unwrap());
         }
         assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn only_the_payload_of_restore_may_exceed_a_value() {
+        let is_skipped = |words: &[&str], bytes: usize| {
+            let mut text = format!("*{}\r\n", words.len());
+            for word in words {
+                let word = if *word == "#" { "x".repeat(bytes) } else { (*word).to_owned() };
+                text += &format!("${}\r\n{word}\r\n", word.len());
+            }
+            let found = all(&mut Parser::default(), &mut BytesMut::from(text.as_bytes())).unwrap();
+            matches!(found[..], [Request::TooLarge(_)])
+        };
+        assert!(!is_skipped(&["restore", "k", "0", "#", "REPLACE"], 64 << 20));
+        assert!(is_skipped(&["restore", "k", "0", "#"], (64 << 20) + 1));
+        assert!(is_skipped(&["restore", "#", "0", "payload"], VALUE_BYTES_MAX + 1));
+        assert!(is_skipped(&["HSET", "k", "0", "#"], VALUE_BYTES_MAX + 1));
     }
 
     #[test]
