@@ -83,7 +83,7 @@ impl Connection {
             consistency
                 if keys.len() > 1 && (consistency == Consistency::Linearizable || options.snapshot.is_some()) =>
             {
-                self.get_by_shard(keyspace, keys, options, on_row).await?
+                self.get_by_shard(keyspace, keys, 2, options, on_row).await?
             }
             _ => (0..keys.len()).collect(),
         };
@@ -100,11 +100,13 @@ impl Connection {
         }
     }
 
-    /// Reads the rows that the shards have in memory, and returns the indexes of the other keys.
-    async fn get_by_shard(
+    /// Reads the rows that the shards have in memory, as they are stored, and returns the indexes of the other keys.
+    /// Skips the shards with fewer than `keys_min` keys.
+    pub async fn get_by_shard(
         &self,
         keyspace: KeyspaceId,
         keys: &[Bytes],
+        keys_min: usize,
         options: &RequestOptions,
         on_row: &mut (dyn FnMut(usize, RowRead) -> Result<(), Failure> + Send),
     ) -> Result<Vec<usize>, Failure> {
@@ -117,7 +119,7 @@ impl Connection {
         let (mut remaining, mut requests) = (vec![], vec![]);
         for (shard, indexes) in &by_shard {
             match shard {
-                Some(shard) if indexes.len() > 1 => {
+                Some(shard) if indexes.len() >= keys_min => {
                     requests.extend(indexes.chunks(REQUEST_ROWS_MAX).map(|indexes| (*shard, indexes)));
                 }
                 _ => remaining.extend(indexes),

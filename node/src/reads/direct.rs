@@ -1,14 +1,17 @@
 //! Answers the reads of a balancer in this process on the caller's thread. They take the same steps as in a session,
-//! up to the first one that fails or waits.
+//! up to the first one that fails or waits. Rows that the node has not cached are [read in place](InPlace).
 
-use super::{GetAttempt, GetResponse, get_at_once, get_many, validate};
+use super::{GetAttempt, GetResponse, get_at_once, get_many, is_consistent, validate};
 use crate::optimisation::Optimisation;
+use crate::replica_view::{Lookup, ReplicaView};
+use crate::rows::store::has_large_rows;
+use crate::rows::store::readers::InPlace;
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
-use crate::testing::faults::{Bug, planted};
+use crate::testing::faults::{self, Bug, planted};
 use bytes::Bytes;
 use serde::Serialize;
-use shkv_net::direct::{DirectReads, RowAddress};
+use shkv_net::direct::{DirectRead, DirectReads, RowAddress};
 use shkv_proto::message::{Consistency, Get, GetMany, GetWithExpiryDone, Role};
 use shkv_proto::{Frame, Header, Kind, ShardId, codec};
 use std::sync::Arc;
@@ -27,11 +30,12 @@ const BURST_NS: u64 = 2_000_000;
 pub struct OwnReads {
     shared: Arc<Shared>,
     pace: Pace,
+    in_place: InPlace,
 }
 
 impl OwnReads {
     pub fn new(shared: Arc<Shared>) -> Self {
-        Self { shared, pace: Pace::default() }
+        Self { shared, pace: Pace::default(), in_place: InPlace::default() }
     }
 
     fn serves(&self, shard: ShardId) -> bool {
@@ -43,11 +47,49 @@ impl OwnReads {
             && !self.shared.retired.is_cancelled()
     }
 
-    fn record(&self, header: &Header, latency_ns: u64, count: u32) {
-        self.shared.count_client_frames(1);
-        self.shared.request_stats.record(header.kind, header.shard, 0, latency_ns, count.into());
-        #[cfg(debug_assertions)]
-        self.shared.direct_reads.fetch_add(1, Ordering::Relaxed);
+    /// Returns the rest of a request, which `read` answers from the node's file.
+    fn uncached(
+        &self,
+        request: &Frame,
+        read: impl FnOnce(&Shared, &Frame, &mut u32) -> Option<Frame> + Send + 'static,
+    ) -> Option<DirectRead> {
+        // Large rows need a reservation of memory.
+        if has_large_rows() || !self.in_place.is_free() {
+            return None;
+        }
+        let shared = self.shared.clone();
+        let in_place = self.in_place.clone();
+        let request = request.clone();
+        Some(DirectRead::Uncached(Box::pin(async move {
+            let received_ns = shared.clock.now();
+            #[cfg(debug_assertions)]
+            faults::delay_read().await;
+            let mut count = 1;
+            let response = in_place.run(|| read(&shared, &request, &mut count))??;
+            record(&shared, &request.header, shared.clock.now().saturating_sub(received_ns), count);
+            Some(response)
+        })))
+    }
+}
+
+fn record(shared: &Shared, header: &Header, latency_ns: u64, count: u32) {
+    shared.count_client_frames(1);
+    shared.request_stats.record(header.kind, header.shard, 0, latency_ns, count.into());
+    #[cfg(debug_assertions)]
+    shared.direct_reads.fetch_add(1, Ordering::Relaxed);
+}
+
+/// Answers a [`Get`], and waits for the disk if necessary.
+fn get_from_file(shared: &Shared, request: &Frame) -> Option<Frame> {
+    let look_up = |replica_view: &ReplicaView, key: &[u8], _: &mut Vec<u8>| {
+        let Lookup { found, revision, is_locked, clock_ms } = replica_view.get(key)?;
+        let found = found.map(|row| (row.version, row.expires, Some(row.value)));
+        Ok(Some(Lookup { found, revision, is_locked, clock_ms }))
+    };
+    let head = codec::decode_borrowed(&request.head).ok()?;
+    match get_at_once(shared, &request.header, &head, &mut Vec::new(), look_up).ok()? {
+        GetAttempt::Done(done, value) => response(request, &done, value.unwrap_or_default()),
+        GetAttempt::OfSnapshot(_) | GetAttempt::Delayed(..) => None,
     }
 }
 
@@ -71,7 +113,7 @@ impl Pace {
 }
 
 impl DirectReads for OwnReads {
-    fn try_read(&self, request: &Frame) -> Option<Frame> {
+    fn try_read(&self, request: &Frame) -> Option<DirectRead> {
         let (shared, header) = (&*self.shared, request.header);
         if !self.serves(header.shard) {
             return None;
@@ -83,14 +125,25 @@ impl DirectReads for OwnReads {
         let response = match header.kind {
             Kind::Get | Kind::GetWithExpiry => {
                 let head = codec::decode_borrowed(&request.head).ok()?;
-                match get_at_once(shared, &header, &head, &mut values).ok()? {
+                match get_at_once(shared, &header, &head, &mut values, ReplicaView::try_get).ok()? {
                     GetAttempt::Done(done, large) => response(request, &done, large.unwrap_or_else(|| values.into())),
+                    // A follower must name its leader at once.
+                    GetAttempt::Delayed(view, _) if is_consistent(shared, &view, head.consistency, view.term(), 0) => {
+                        return self.uncached(request, |shared, request, _| get_from_file(shared, request));
+                    }
                     GetAttempt::OfSnapshot(_) | GetAttempt::Delayed(..) => None,
                 }
             }
             Kind::GetMany if self.pace.admits(key_count(request)?, received_ns) => {
                 let done = get_many::read(shared, request, &mut count, &mut values).ok()?;
-                (!get_many::is_worth_loading(shared, request, &done)).then(|| response(request, &done, values))?
+                if get_many::is_worth_loading(shared, request, &done) {
+                    return self.uncached(request, move |shared, request, count| {
+                        get_many::load_skipped(shared, request, &done);
+                        let done = get_many::read(shared, request, count, &mut values).ok()?;
+                        response(request, &done, values)
+                    });
+                }
+                response(request, &done, values)
             }
             Kind::Validate => {
                 let done = validate::begin(shared, request).ok()?;
@@ -98,8 +151,8 @@ impl DirectReads for OwnReads {
             }
             _ => None, // left to the node's threads
         }?;
-        self.record(&header, shared.clock.now().saturating_sub(received_ns), count);
-        Some(response)
+        record(shared, &header, shared.clock.now().saturating_sub(received_ns), count);
+        Some(DirectRead::Done(response))
     }
 
     fn try_get(
@@ -114,9 +167,10 @@ impl DirectReads for OwnReads {
         #[cfg(debug_assertions)]
         let consistency = if planted(Bug::OwnRowWithoutLease) { Consistency::Eventual } else { consistency };
         let mut small_value = Vec::new();
-        let attempt = get_at_once(&self.shared, &header, &Get { keyspace, key, consistency }, &mut small_value).ok()?;
+        let head = Get { keyspace, key, consistency };
+        let attempt = get_at_once(&self.shared, &header, &head, &mut small_value, ReplicaView::try_get).ok()?;
         let GetAttempt::Done(GetResponse::WithExpiry(done), large_value) = attempt else { return None };
-        self.record(&header, 0, 1); // it has taken less than the microsecond in which latencies are counted
+        record(&self.shared, &header, 0, 1); // it has taken less than the microsecond in which latencies are counted
         Some((done, large_value.unwrap_or_else(|| small_value.into())))
     }
 

@@ -33,16 +33,16 @@ pub fn get_many(shared: &Arc<Shared>, frame: &Frame, mut reply: Reply, values: &
     }
 }
 
-/// Returns whether one change of threads can replace the requests for several skipped rows.
+/// Returns whether a read of the file can replace the requests for the skipped rows.
 pub(super) fn is_worth_loading(shared: &Shared, frame: &Frame, done: &GetManyDone) -> bool {
     let has_lease = |it: Arc<ReplicaView>| is_consistent(shared, &it, Consistency::Linearizable, it.term(), 0);
-    done.rows.iter().filter(|row| **row == GetManyRow::Skipped).count() > 1
+    done.rows.contains(&GetManyRow::Skipped)
         && !has_large_rows()
         && shared.replica_view(frame.header.shard).is_some_and(has_lease)
 }
 
 /// Caches the skipped rows, up to the first that waits for the disk or is too large for the response.
-fn load_skipped(shared: &Shared, frame: &Frame, done: &GetManyDone) {
+pub(super) fn load_skipped(shared: &Shared, frame: &Frame, done: &GetManyDone) {
     let Some(replica_view) = shared.replica_view(frame.header.shard) else { return };
     let head: GetMany<'_> = codec::decode_borrowed(&frame.head).expect("`read` has decoded it");
     for (key, _) in head.keys.iter().zip(&done.rows).filter(|(_, row)| **row == GetManyRow::Skipped) {

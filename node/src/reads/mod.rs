@@ -35,6 +35,7 @@ use crate::owner::Footprint;
 use crate::replica_view::{Lookup, ReplicaView, next_expiry, read_failed};
 use crate::reply::{Reply, deadline_of};
 use crate::request_stats::{LongestWait, WaitReason};
+use crate::rows::store::StoreError;
 use crate::rows::view::{FastGetResult, OwnedRow};
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
@@ -106,7 +107,7 @@ pub fn get(shared: &Arc<Shared>, frame: &Frame, reply: Reply, small_value: &mut 
         Ok(head) => head,
         Err(error) => return reply.failed(&Failure::malformed(&error)),
     };
-    match get_at_once(shared, &frame.header, &head, small_value) {
+    match get_at_once(shared, &frame.header, &head, small_value, ReplicaView::try_get) {
         Err(failure) => reply.failed(&failure),
         Ok(GetAttempt::Done(done, Some(value))) => reply.rows(&done, value),
         Ok(GetAttempt::Done(done, None)) => reply.done_copied(&done, small_value),
@@ -120,13 +121,14 @@ pub fn get(shared: &Arc<Shared>, frame: &Frame, reply: Reply, small_value: &mut 
     }
 }
 
-/// Reads the row of a [`Get`] if that causes no delay, the lease is valid and the key is not locked.
+/// Reads the row of a [`Get`] if `look_up` finds it, the lease is valid and the key is not locked.
 #[inline]
 fn get_at_once(
     shared: &Shared,
     header: &Header,
     head: &Get<'_>,
     small_value: &mut Vec<u8>,
+    look_up: impl FnOnce(&ReplicaView, &[u8], &mut Vec<u8>) -> Result<Option<Lookup<FastGetResult>>, StoreError>,
 ) -> Result<GetAttempt, Failure> {
     if let Consistency::Snapshot { id } = head.consistency {
         return Ok(GetAttempt::OfSnapshot(id));
@@ -147,7 +149,7 @@ fn get_at_once(
         });
         lookup.is_locked || replica_view.is_overdue(expires, lookup.clock_ms)
     };
-    match replica_view.try_get(head.key, small_value).map_err(|error| read_failed(&error))? {
+    match look_up(&replica_view, head.key, small_value).map_err(|error| read_failed(&error))? {
         Some(lookup)
             if Optimisation::InlineReads.is_on()
                 && is_consistent(shared, &replica_view, consistency, term, lookup.revision)

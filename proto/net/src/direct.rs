@@ -7,6 +7,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use shkv_proto::message::GetWithExpiryDone;
 use shkv_proto::{Epoch, Frame, KeyspaceId, NodeId, ShardId};
+use std::pin::Pin;
 use std::sync::Weak;
 
 /// The nodes of this process.
@@ -14,15 +15,24 @@ static NODES: OwnNodes = OwnNodes(Mutex::new(Vec::new()));
 
 /// A node, as seen from a balancer in its process.
 pub trait DirectReads: Send + Sync {
-    /// Returns the successful response to a read. Returns `None`, without any effect, if the request is not a read,
-    /// fails or has to wait; it must be sent over the connection then.
-    fn try_read(&self, request: &Frame) -> Option<Frame>;
+    /// Starts a read, without waiting. Returns `None`, without any effect, if the request is not a read, fails or has
+    /// to wait; it must be sent over the connection then.
+    fn try_read(&self, request: &Frame) -> Option<DirectRead>;
 
     /// Like [`DirectReads::try_read`], for a linearizable get with the expiry time, and without frames.
     fn try_get(&self, address: RowAddress<'_>) -> Option<(GetWithExpiryDone, Bytes)>;
 
     /// Returns whether a write of the row would not have to wait for a transaction now.
     fn is_unlocked(&self, address: RowAddress<'_>) -> bool;
+}
+
+/// A read that needs no connection.
+pub enum DirectRead {
+    /// Its successful response.
+    Done(Frame),
+    /// Reads the rows from the node's file. It needs a task of its own, which waits if the system has not cached them.
+    /// After `None`, the request must be sent over the connection.
+    Uncached(Pin<Box<dyn Future<Output = Option<Frame>> + Send>>),
 }
 
 /// A key, and its shard in one version of the map.

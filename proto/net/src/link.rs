@@ -14,7 +14,7 @@
 mod task;
 
 use crate::cork::is_corked;
-use crate::direct::{self, DirectReads};
+use crate::direct::{self, DirectRead, DirectReads};
 use crate::distance;
 use crate::flow_control::FlowControl;
 use crate::in_flight::{
@@ -427,16 +427,21 @@ pub fn done_or_failure(answer: Frame) -> Result<Frame, Failure> {
 }
 
 impl LinkShared {
-    fn submit(&self, mut frame: Frame, now: Instant, deadline: Instant, waiter: Waiter) {
+    fn submit(self: &Arc<Self>, mut frame: Frame, now: Instant, deadline: Instant, waiter: Waiter) {
         let mut state = self.state.lock();
+        let mut uncached = None;
         if let Phase::Up { own_node: Some(node), .. } = &state.phase
             && !frame.header.kind.is_write()
             && let Some(node) = node.upgrade()
         {
             drop(state);
-            if let Some(response) = node.try_read(&frame) {
-                self.credit.add_permits(1);
-                return waiter.complete(Ok(response));
+            match node.try_read(&frame) {
+                Some(DirectRead::Done(response)) => {
+                    self.credit.add_permits(1);
+                    return waiter.complete(Ok(response));
+                }
+                Some(DirectRead::Uncached(read)) => uncached = Some(read),
+                None => {}
             }
             state = self.state.lock();
         }
@@ -459,7 +464,15 @@ impl LinkShared {
             sent_after,
             waiter,
         });
-        let starts_sweep = !std::mem::replace(&mut state.is_swept, true);
+        if !std::mem::replace(&mut state.is_swept, true) {
+            self.sweep.notify_one();
+        }
+        if let Some(read) = uncached {
+            drop(state);
+            // It is in flight like any request, so its caller does not wait longer for a disk that hangs.
+            let link = self.clone();
+            return drop(tokio::spawn(boxed(async move { link.end_direct_read(&frame, read.await) })));
+        }
         // Without other requests in flight, and unless a burst is likely, no other frame could share the write.
         let is_alone = state.pending.count == 1 && !state.is_burst && !is_corked();
         let mut now = None;
@@ -474,8 +487,16 @@ impl LinkShared {
             Some((outbox, stream)) => outbox.flush(&stream),
             None => {}
         }
-        if starts_sweep {
-            self.sweep.notify_one();
+    }
+
+    /// Completes a request with the response of a direct read, or else sends it.
+    fn end_direct_read(&self, request: &Frame, response: Option<Frame>) {
+        if let Some(mut response) = response {
+            response.header.request = request.header.request;
+            return self.answer(&mut vec![response]);
+        }
+        if let Phase::Up { outbox, .. } = &self.state.lock().phase {
+            outbox.push(request);
         }
     }
 

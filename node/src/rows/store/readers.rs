@@ -1,13 +1,17 @@
 //! Runs short reads that may wait for the disk on other threads. One thread takes them in turn, because waking a thread
 //! costs more than reading a page from the system's cache. Another one starts only when all others wait for the disk.
+//!
+//! A balancer's task [reads in place](InPlace) instead.
 
 use super::disk_waits;
 use parking_lot::Mutex;
 use shkv_net::platform;
 use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock, mpsc};
-use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 use tokio::task::JoinError;
 
 /// Maximum number of readers of one queue. At 1 ms for a read, they exceed what most cloud volumes allow.
@@ -30,6 +34,43 @@ thread_local! {
     static OWN: Arc<Mutex<Queue>> = Arc::default();
     /// The queue from which this thread takes reads, while it is a reader.
     static SERVED: RefCell<Option<Arc<Mutex<Queue>>>> = const { RefCell::new(None) };
+    /// While this thread reads in place.
+    static IN_PLACE: RefCell<Option<InPlace>> = const { RefCell::new(None) };
+}
+
+/// Reads on the thread of their task. redb cannot give up a read: any error of its file fails the database. So at a miss
+/// of the system's cache the read keeps the thread, and the runtime's other tasks move to another one.
+#[derive(Clone, Default)]
+pub struct InPlace {
+    /// Number of these reads that wait for the disk.
+    waiting: Arc<AtomicUsize>,
+}
+
+impl InPlace {
+    /// Returns whether a read may start. While one waits for the disk, the others go to the queues, which bound threads.
+    #[must_use]
+    pub fn is_free(&self) -> bool {
+        self.waiting.load(Ordering::Relaxed) == 0
+    }
+
+    /// Runs a read. Returns `None` if it may not start, or panics.
+    pub fn run<T>(&self, read: impl FnOnce() -> T) -> Option<T> {
+        if !self.is_free() {
+            return None;
+        }
+        IN_PLACE.set(Some(self.clone()));
+        let done = disk_waits::permit(|| catch_unwind(AssertUnwindSafe(read)));
+        IN_PLACE.set(None);
+        done.ok()
+    }
+
+    fn wait<T>(&self, read: impl FnOnce() -> T) -> T {
+        self.waiting.fetch_add(1, Ordering::Relaxed);
+        let can_move_tasks = Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread;
+        let done = if can_move_tasks { tokio::task::block_in_place(read) } else { read() };
+        self.waiting.fetch_sub(1, Ordering::Relaxed);
+        done
+    }
 }
 
 /// # Invariants
@@ -93,8 +134,11 @@ pub fn in_parallel(count: usize, read: impl Fn(usize) + Send + Sync + 'static) {
     let _ = ended.recv(); // fails once the sender is dropped
 }
 
-/// Runs a read from the disk. If this thread is a reader, another one takes the queued reads during it.
+/// Runs a read from the disk. Another thread takes the queued reads of a reader during it, or the tasks of a runtime.
 pub(super) fn while_waiting<T>(bytes: usize, read: impl FnOnce() -> T) -> T {
+    if let Some(in_place) = IN_PLACE.with_borrow(Clone::clone) {
+        return in_place.wait(read);
+    }
     let Some(queue) = SERVED.with_borrow(Clone::clone) else { return read() };
     let large = usize::from(bytes > LARGE_READ_BYTES);
     update(&queue, |queue| {
@@ -117,7 +161,7 @@ pub(super) fn is_reader() -> bool {
 fn update(shared: &Arc<Mutex<Queue>>, change: impl FnOnce(&mut Queue)) {
     let mut queue = shared.lock();
     change(&mut queue);
-    if !queue.reads.is_empty() && queue.waiting == queue.readers && queue.readers < queue.readers_max() {
+    if !queue.reads.is_empty() && queue.waiting >= queue.readers && queue.readers < queue.readers_max() {
         queue.readers += 1;
         let runtime = queue.runtime.clone().unwrap_or_else(Handle::current);
         drop(queue);
@@ -137,7 +181,7 @@ fn read_all(shared: &Arc<Mutex<Queue>>, reader: Reader) {
     let outer = SERVED.replace(Some(shared.clone()));
     while let Some(read) = next(shared, reader) {
         // redb panics on some damaged pages. The other reads must still be run.
-        let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(read));
+        let _ = catch_unwind(AssertUnwindSafe(read));
     }
     SERVED.set(outer);
 }
@@ -166,6 +210,22 @@ mod tests {
         submit(move || first_done.send(while_waiting(0, || second.recv_timeout(WAIT_MAX))).unwrap());
         submit(move || second_done.send(()).unwrap());
         assert_eq!(first.recv(), Ok(Ok(())));
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    #[expect(clippy::disallowed_methods, reason = "starts tasks: on the only thread")]
+    async fn read_in_place_gives_up_its_thread_only_at_a_miss() {
+        let in_place = InPlace::default();
+        let other = in_place.clone();
+        let waits_for_other_task = async move {
+            let (sender, receiver) = mpsc::channel();
+            let thread = std::thread::current().id();
+            assert_eq!(in_place.run(|| std::thread::current().id()), Some(thread));
+            tokio::spawn(async move { sender.send(other.run(|| "a second read")).unwrap() });
+            assert_eq!(in_place.run(|| while_waiting(0, || receiver.recv_timeout(WAIT_MAX))), Some(Ok(None)));
+            assert!(in_place.is_free());
+        };
+        tokio::spawn(waits_for_other_task).await.unwrap();
     }
 
     #[tokio::test]

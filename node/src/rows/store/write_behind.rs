@@ -11,9 +11,9 @@
 use crate::disk::redb_space::RedbSpace;
 use crate::disk::{Allocation, DiskFile, UNSYNCED_BYTES_MAX};
 use crate::log::is_no_space;
-use crate::rows::store::disk_waits;
 use crate::rows::store::holes::Holes;
 use crate::rows::store::page_checksums::{CHECKSUM_MISMATCH, Comparison, PAGE_BYTES, PageChecksums};
+use crate::rows::store::{disk_waits, readers};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
@@ -266,7 +266,7 @@ impl WriteBehind {
         disk_waits::read(&*self.file, bytes, offset)?;
         match self.checksums.compare(bytes, offset, skip)? {
             Comparison::Match => Ok(()),
-            uncertain => self.recheck(bytes, offset, skip, uncertain),
+            uncertain => readers::while_waiting(bytes.len(), || self.recheck(bytes, offset, skip, uncertain)),
         }
     }
 

@@ -84,15 +84,18 @@ impl Access<'_> {
         };
         let indexes = Vec::from_iter((0..keys.len()).filter(|at| is_atomic || reads[*at].is_none()));
         let missing = Vec::from_iter(indexes.iter().map(|at| keys[*at].clone()));
-        if self.is_shared {
-            self.missed = missing;
-            return Err(must_run_alone());
-        }
-        self.has_fetched = true;
+        let is_shared = self.is_shared;
+        self.has_fetched |= !is_shared;
         let options = RequestOptions { caller, ..self.options() };
         let store = &self.executor.store;
         let mut on_row = |at: usize, read| self.count_read(&missing[at], read, &mut reads[indexes[at]]);
-        if is_atomic {
+        if is_shared {
+            let skipped = Box::pin(store.get_by_shard(keyspace, &missing, 1, &options, &mut on_row)).await?;
+            self.missed = skipped.into_iter().map(|at| missing[at].clone()).collect();
+            if is_atomic || !self.missed.is_empty() {
+                return Err(must_run_alone());
+            }
+        } else if is_atomic {
             Box::pin(store.get_many_atomic(keyspace, &missing, true, &options, &mut on_row)).await?;
         } else {
             Box::pin(store.get_many(keyspace, &missing, true, &options, &mut on_row)).await?;
