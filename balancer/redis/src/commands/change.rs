@@ -81,6 +81,11 @@ impl Changes {
     }
 }
 
+/// Returns whether a shard can apply a command.
+pub(crate) fn is_change(command: &Command) -> bool {
+    push_ops(command, &mut Vec::new(), &mut Vec::new()).is_some()
+}
+
 /// Returns whether the reply of a command contains the value of the row.
 fn returns_value(command: &Command) -> bool {
     matches!(command, Command::Get { .. } | Command::Set(Set { returns: SetReply::OldValue, .. }))

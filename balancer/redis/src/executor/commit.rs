@@ -25,6 +25,7 @@ use crate::storage::own_rows::OwnRows;
 use crate::storage::rows::{Row, RowSet, RowState};
 use crate::{COMMAND_TIME_MAX, COMMAND_TIMEOUT, MAP_CHANGE_TIMEOUT};
 use bytes::Bytes;
+use futures_util::future::join_all;
 use isolation::Isolation;
 pub(super) use isolation::OPTIMISTIC_ROUNDS;
 use read_limit::ReadSizes;
@@ -32,6 +33,7 @@ pub(super) use reads::Loaded;
 use shkv_client::Check;
 use shkv_client::collections::hidden::is_page_row;
 use shkv_client::connection::{Op, RequestOptions};
+use shkv_net::cork::corked;
 use shkv_net::local::OutcomeWait;
 use shkv_net::{agreed_time, platform};
 use shkv_proto::access::Caller;
@@ -61,9 +63,9 @@ pub(super) struct Access<'a> {
     pub(super) size_time: Duration,
     /// When the last request was started, plus that time.
     pub(super) requested_at: Option<Instant>,
-    /// Whether the round is [shared](super::sharing), and so uses only rows that are at hand, and only one shard.
+    /// Whether the round is [shared](super::sharing), and so uses only rows in memory, and only one shard.
     pub(super) is_shared: bool,
-    /// The keys that were not at hand in such a round.
+    /// The keys that were not in memory in such a round.
     pub(super) missed: Vec<Bytes>,
     /// Applies to the commit.
     pub(super) outcome_wait: Option<Arc<dyn OutcomeWait>>,
@@ -218,9 +220,11 @@ impl<'a> Access<'a> {
                 if !commands().all(|command| !matches!(command, Command::Collection(_)) && command.key() == Some(key)) {
                     return Ok(None);
                 }
-                let Some(replies) = self.change_on_shard(key, &commands().cloned().collect::<Vec<_>>()).await? else {
-                    return Ok(None);
-                };
+                let commands = Vec::from_iter(commands().cloned());
+                let Some(changes) = Changes::from_commands(&commands) else { return Ok(None) };
+                self.allow_size(changes.ops.len(), changes.values.len());
+                let options = self.commit_options();
+                let Some(replies) = self.change_on_shard(&commands, changes, &options).await? else { return Ok(None) };
                 replies
             }
         };
@@ -229,13 +233,28 @@ impl<'a> Access<'a> {
         Ok(Some(transactions().map(|transaction| transaction.commands.len()).map(committed).collect()))
     }
 
+    /// Sends the command of each request as a `Change` of its own, all in one write. Returns a result for each.
+    pub(super) async fn change_each(&mut self, requests: &[Request]) -> Vec<Result<Option<Vec<Reply>>, Failure>> {
+        let options = self.commit_options();
+        let change = async |request: &Request| {
+            let commands = &request.transaction.commands;
+            let Some(changes) = Changes::from_commands(commands) else { return Ok(None) };
+            self.change_on_shard(commands, changes, &options).await
+        };
+        let mut sent = Vec::with_capacity(requests.len());
+        requests.iter().for_each(|request| sent.push(change(request)));
+        corked(join_all(sent)).await
+    }
+
     /// Sends commands on one row as one `Change` request. Returns `None` if the shard cannot execute them.
-    async fn change_on_shard(&mut self, key: &Bytes, commands: &[Command]) -> Result<Option<Vec<Reply>>, Failure> {
-        let store = &self.executor.store;
-        let Some(keyspace) = self.resolved.keyspace else { return Ok(None) };
-        let Some(Changes { ops, values, condition }) = Changes::from_commands(commands) else { return Ok(None) };
-        self.allow_size(ops.len(), values.len());
-        match store.change(keyspace, key, (&ops, &values), condition, &self.commit_options()).await {
+    async fn change_on_shard(
+        &self,
+        commands: &[Command],
+        Changes { ops, values, condition }: Changes,
+        options: &RequestOptions,
+    ) -> Result<Option<Vec<Reply>>, Failure> {
+        let Some((keyspace, key)) = self.resolved.keyspace.zip(commands[0].key()) else { return Ok(None) };
+        match self.executor.store.change(keyspace, key, (&ops, &values), condition, options).await {
             Ok(outcome) => {
                 let replies = change::replies(commands, &outcome.done.results, outcome.values);
                 replies.map(Some).ok_or_else(|| Failure::unknown("the node's response cannot be decoded"))

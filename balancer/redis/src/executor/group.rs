@@ -10,6 +10,7 @@ use super::contention::Contention;
 use super::evaluation::{Evaluated, evaluate};
 use super::heavy::Heavy;
 use super::queues::Batch;
+use super::sharing::Shared;
 use super::stall::AwaitedOutcome;
 use super::transaction::{Committed, NO_TICKET, Outcome, Request, Transaction, Watched, WriteObserver, key_id};
 use super::turns::{CLAIMED_KEYS_MAX, Claim};
@@ -53,7 +54,7 @@ pub(super) struct Group {
     requests: VecDeque<Request>,
     /// Ids of the keys that it holds, sorted.
     keys: Vec<u64>,
-    is_shared: bool,
+    shared: Shared,
     /// The row that the last round has written, if that was its only one. It saves the next round a read.
     last_written: Option<WrittenRow>,
     contention: Contention,
@@ -126,7 +127,7 @@ impl Group {
             executor,
             requests,
             keys,
-            is_shared: false,
+            shared: Shared::Nothing,
             last_written: None,
             contention: Contention::default(),
             round_started: retries.since,
@@ -135,7 +136,7 @@ impl Group {
     }
 
     /// Joins batches. The requests keep the order of their arrival, because scripts may use each other's keys.
-    pub(super) fn of(executor: Arc<Executor>, mut batches: Vec<Batch>) -> Self {
+    pub(super) fn of(executor: Arc<Executor>, mut batches: Vec<Batch>, shared: Shared) -> Self {
         if batches.len() == 1 {
             return Self::alone(executor, batches.remove(0));
         }
@@ -143,7 +144,11 @@ impl Group {
         let mut requests = Vec::with_capacity(batches.iter().map(|batch| batch.requests.len()).sum());
         batches.into_iter().for_each(|batch| requests.extend(batch.requests));
         requests.sort_by_key(|request| request.ticket);
-        Self { is_shared: true, ..Self::alone(executor, Batch { requests: requests.into(), keys }) }
+        Self { shared, ..Self::alone(executor, Batch { requests: requests.into(), keys }) }
+    }
+
+    fn is_shared(&self) -> bool {
+        self.shared != Shared::Nothing
     }
 
     /// Executes the batch. If just one batch has waited for it, as at a busy key, it continues with that one.
@@ -154,7 +159,7 @@ impl Group {
             let unfinished =
                 Batch { requests: std::mem::take(&mut self.requests), keys: std::mem::take(&mut self.keys) };
             let mut next = self.executor.queues.release(unfinished);
-            if self.is_shared || next.len() != 1 {
+            if self.is_shared() || next.len() != 1 {
                 return next.into_iter().for_each(|batch| self.executor.start(batch));
             }
             Batch { requests: self.requests, keys: self.keys } = next.remove(0);
@@ -187,7 +192,7 @@ impl Group {
                 Err(RoundError::Failure(failure)) if Reply::from_failure(&failure).is_unavailable() => {
                     return self.stall(count, &failure);
                 }
-                _ if self.is_shared => return,
+                _ if self.is_shared() => return,
                 Ok(()) => {
                     count_max = count_max.saturating_mul(2);
                     self.retries = Retries::none();
@@ -285,7 +290,7 @@ impl Group {
         let requests = &self.requests.make_contiguous()[..count];
         let size = requests.iter().map(Request::size).sum();
         if requests.iter().any(Request::writes) && executor.turns.must_wait(&self.keys, self.due()) {
-            if self.is_shared {
+            if self.is_shared() {
                 self.end_sharing(&[]);
             } else {
                 let deadline = self.round_started + COMMAND_TIMEOUT.get().saturating_sub(self.retries.waited);
@@ -301,7 +306,7 @@ impl Group {
         let heavy = Heavy::default();
         let mut access =
             Access::open(&executor, &self.requests[0], memory, &heavy).await.inspect_err(|_| self.end_sharing(&[]))?;
-        access.is_shared = self.is_shared;
+        access.is_shared = self.is_shared();
         access.allow_size(size, 0);
         let result = {
             let execution = std::pin::pin!(self.execute(count, &mut access));
@@ -344,12 +349,13 @@ impl Group {
             return Ok(());
         }
         access.outcome_wait = AwaitedOutcome::of(&self.executor, requests, &self.keys);
+        if self.shared == Shared::Sending {
+            let results = Box::pin(access.change_each(requests)).await;
+            self.finish_changes(results, access);
+            return Ok(());
+        }
         if let Some(committed) = access.write_without_reading(requests).await? {
-            let mut written = Vec::new();
-            for request in if executor.waiters.count() > 0 { requests } else { &[] } {
-                request.transaction.each_key(|key| written.push((key_id(database, key), None)));
-            }
-            self.finish_all(committed.into_iter().map(Some).collect(), access, written.into_iter());
+            self.finish_unevaluated(committed, access);
             return Ok(());
         }
 
@@ -426,7 +432,7 @@ impl Group {
         for (request, _) in requests.iter().zip(&outcomes).filter(|(_, outcome)| outcome.is_some()) {
             access.keep_missing(&request.transaction.watched);
         }
-        if self.is_shared && platform::has_fault(platform::FAULT_SHARED_CONDITION_IGNORED) {
+        if access.is_shared && platform::has_fault(platform::FAULT_SHARED_CONDITION_IGNORED) {
             let unchecked = |key: &Bytes| rows.states.get_mut(key).into_iter().for_each(|state| state.is_read = false);
             requests[0].transaction.each_key(unchecked);
         }
@@ -471,6 +477,41 @@ impl Group {
         Ok(())
     }
 
+    /// Finishes the requests that their shard has applied, or may have applied. The others run alone.
+    fn finish_changes(&mut self, results: Vec<Result<Option<Vec<Reply>>, Failure>>, access: &Access<'_>) {
+        let mut committed = Vec::with_capacity(results.len());
+        for (mut request, result) in std::mem::take(&mut self.requests).into_iter().zip(results).rev() {
+            match result {
+                Ok(Some(replies)) => {
+                    committed.push(Committed { replies, ..Committed::default() });
+                    self.requests.push_front(request);
+                }
+                Ok(None) | Err(Failure::Refusal { .. } | Failure::Aborted { .. }) => {
+                    request.shared_bytes = None;
+                    self.requests.push_back(request);
+                }
+                Err(failure) => {
+                    self.executor.refuse_behind(&request.keys);
+                    request.refuse(failure);
+                }
+            }
+        }
+        committed.reverse();
+        if !committed.is_empty() {
+            self.finish_unevaluated(committed, access);
+        }
+    }
+
+    /// Like [`Group::finish_all`], for requests that may have written each of their keys.
+    fn finish_unevaluated(&mut self, committed: Vec<Committed>, access: &Access<'_>) {
+        let count = if self.executor.waiters.count() > 0 { committed.len() } else { 0 };
+        let mut written = Vec::new();
+        for Request { transaction, .. } in self.requests.iter().take(count) {
+            transaction.each_key(|key| written.push((key_id(transaction.database, key), None)));
+        }
+        self.finish_all(committed.into_iter().map(Some).collect(), access, written.into_iter());
+    }
+
     /// Finishes the first requests after their commit, and wakes the clients that wait for the written keys.
     fn finish_all(
         &mut self,
@@ -505,6 +546,7 @@ impl Group {
 
     /// Holds all keys that an evaluation has used, including undeclared keys of scripts. Returns whether it has added any.
     fn hold(&mut self, rows: &RowSet) -> Result<bool, RoundError> {
+        let is_shared = self.is_shared();
         let first = &mut self.requests[0];
         let used = rows.states.iter().filter(|(_, state)| state.is_read || state.is_written);
         let ids = used.map(|(key, _)| key_id(first.transaction.database, key));
@@ -514,10 +556,10 @@ impl Group {
         }
         // If the batch has to wait later, it keeps its place in these queues, too. The other requests follow the first one.
         // In a shared round it is not known whose keys they are, so it overtakes no waiting request.
-        if !self.is_shared {
+        if !is_shared {
             first.add_keys(&undeclared);
         }
-        if !self.executor.queues.try_hold(&undeclared, if self.is_shared { NO_TICKET } else { first.ticket }) {
+        if !self.executor.queues.try_hold(&undeclared, if is_shared { NO_TICKET } else { first.ticket }) {
             return Err(RoundError::NotHeld);
         }
         self.keys.extend(undeclared);

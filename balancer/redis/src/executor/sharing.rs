@@ -2,14 +2,17 @@
 //!
 //! Batches are collected until the runtime has polled its ready tasks once. They wait for no timer and no commit.
 //!
-//! A shared round is attempted once, and only on rows that are at hand. If it needs a request to read, a thread or
-//! another shard, or meets a conflict or a refusal, its requests return to their places in the queues, and then run
-//! *alone*. So one client costs the others one attempt. Only a failure of the shard itself is common to all.
+//! A shared round is attempted once, and only on rows that a leader in this process has in memory. If it needs other
+//! rows, a thread or another shard, or meets a conflict or a refusal, its requests return to their places in the queues,
+//! and then run *alone*. So one client costs the others one attempt. Only a failure of the shard itself is common to all.
+//!
+//! For a leader elsewhere, a round has only commands that need no read, because that would add a round trip.
 
 use super::Executor;
 use super::group::Group;
 use super::queues::Batch;
 use super::transaction::Request;
+use crate::commands::change::is_change;
 use crate::commands::command::Command;
 use crate::commands::evaluate::{as_timed_put, needs_row};
 use crate::storage::capacity::ROW_STATE_BYTES;
@@ -29,6 +32,16 @@ const BATCH_BYTES_MAX: usize = ROUND_BYTES_MAX / 4;
 /// The batches that are being collected, each with its size.
 #[derive(Debug, Default)]
 pub(super) struct Ready(Mutex<Vec<(Batch, usize)>>);
+
+/// What the batches of a round share.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Shared {
+    Nothing,
+    /// One evaluation, and one commit.
+    Commit,
+    /// Only the write to the shard's link. Each has one command, which the shard applies as a `Change`.
+    Sending,
+}
 
 /// Batches that are joined.
 #[derive(Default)]
@@ -68,14 +81,14 @@ impl Executor {
     async fn run_ready(self: Arc<Self>) {
         tokio::task::yield_now().await;
         let ready = std::mem::take(&mut *self.ready.0.lock());
-        let mut groups = self.join(ready).into_iter().map(|batches| Group::of(self.clone(), batches));
+        let mut groups = self.join(ready).into_iter().map(|(shared, batches)| Group::of(self.clone(), batches, shared));
         let first = groups.next().expect("a batch is ready");
         groups.for_each(|group| self.spawn(group));
         first.run().await;
     }
 
     /// Divides batches into rounds.
-    fn join(&self, ready: Vec<(Batch, usize)>) -> Vec<Vec<Batch>> {
+    fn join(&self, ready: Vec<(Batch, usize)>) -> Vec<(Shared, Vec<Batch>)> {
         let is_only = ready.len() == 1;
         let mut databases = BTreeMap::new();
         let mut open = BTreeMap::<_, Joined>::new();
@@ -87,25 +100,25 @@ impl Executor {
                 Some(OwnRows::new(routes, keyspace?))
             };
             let own_rows = databases.entry(database).or_insert_with(own_rows).as_mut();
-            let Some(shard) = own_rows.and_then(|own_rows| self.shard_to_share(&batch, own_rows)) else {
-                rounds.push(vec![batch]);
+            let Some((shard, shared)) = own_rows.and_then(|own_rows| self.shard_to_share(&batch, own_rows)) else {
+                rounds.push((Shared::Nothing, vec![batch]));
                 continue;
             };
             // Other writes must not wait for an outcome beyond the timeout of their clients.
             let awaits_outcome = batch.requests.iter().any(Request::awaits_outcome);
-            let joined = open.entry((batch.requests[0].context(), shard, awaits_outcome)).or_default();
+            let joined = open.entry((batch.requests[0].context(), shard, awaits_outcome, shared)).or_default();
             if joined.bytes + bytes > ROUND_BYTES_MAX {
-                rounds.push(std::mem::take(joined).batches);
+                rounds.push((shared, std::mem::take(joined).batches));
             }
             joined.batches.push(batch);
             joined.bytes += bytes;
         }
-        rounds.extend(open.into_values().map(|joined| joined.batches));
+        rounds.extend(open.into_iter().map(|((.., shared), joined)| (shared, joined.batches)));
         rounds
     }
 
-    /// Returns the only shard of a batch, unless the batch will need a request to read, or wait for a lock.
-    fn shard_to_share(&self, batch: &Batch, own_rows: &mut OwnRows) -> Option<ShardId> {
+    /// Returns the only shard of a batch, unless the batch will read from another process, or wait for a lock.
+    fn shard_to_share(&self, batch: &Batch, own_rows: &mut OwnRows) -> Option<(ShardId, Shared)> {
         let database = batch.requests[0].transaction.database;
         let has_one_shard = own_rows.has_one_shard();
         let mut only_shard = None;
@@ -120,6 +133,13 @@ impl Executor {
                 may_share &= is_ready && *only_shard.get_or_insert(shard) == shard;
             });
         }
-        only_shard.filter(|_| may_share)
+        let is_change = |request: &Request| matches!(&request.transaction.commands[..], [only] if is_change(only));
+        match batch.requests.as_slices() {
+            _ if may_share => Some((only_shard?, Shared::Commit)),
+            ([only], []) if has_one_shard && is_change(only) => {
+                Some((own_rows.add_shard_of(only.transaction.commands[0].key()?, &self.store)?.0, Shared::Sending))
+            }
+            _ => None,
+        }
     }
 }

@@ -95,8 +95,26 @@ fn share_rounds(run: &mut Run) {
                 return Err(format!("redis: {} increments have left {count}", 2 * TURNS).into());
             }
         }
-        Ok(())
+        send_changes_together(&mut rivals).await
     });
+}
+
+/// Clients of a balancer without the leader each get their own result, also beside one whose row is no number.
+async fn send_changes_together(clients: &mut [Connection]) -> ClientResult {
+    const REFUSED: usize = 3;
+    execute(&mut clients[0], format!("SET changed/{REFUSED} text")).await?;
+    for turn in 1..=5 {
+        let add = async |(by, redis): (usize, &mut Connection)| {
+            let result = execute(redis, format!("INCRBY changed/{by} {by}")).await;
+            match &result {
+                Ok(sum) if by != REFUSED && *sum == (turn * by).to_string() => Ok(()),
+                Err(_) if by == REFUSED => Ok(()),
+                _ => Err(format!("redis: increment {turn} by {by} ends with {result:?}")),
+            }
+        };
+        join_all((1..).zip(&mut *clients).map(add)).await.into_iter().collect::<Result<(), _>>()?;
+    }
+    Ok(())
 }
 
 fn read_at_old_leader(run: &mut Run) {
@@ -150,7 +168,7 @@ fn pop_in_stall(run: &mut Run) {
                 _ => Err(format!("redis: {lines:?} has lost its item in a stall").into()),
             }
         };
-        // One has a key of its own, and one waits behind a pop.
+        // The last one waits behind a pop.
         let push = async |line: &str| -> ClientResult {
             sleep(Duration::from_millis(200)).await;
             match execute(&mut connect(&addr).await, line.into()).await {
@@ -162,7 +180,7 @@ fn pop_in_stall(run: &mut Run) {
             sleep(STALL).await;
             set_stalled(false);
         };
-        let pushes = join_all(["RPUSH pushed job", "RPUSH popped/0 job"].map(push));
+        let pushes = join_all(["RPUSH pushed job", "INCR one", "INCR two", "RPUSH popped/0 job"].map(push));
         let (pops, pushes, ()) = join3(join_all(POPS.into_iter().enumerate().map(pop)), pushes, end).await;
         pops.into_iter().chain(pushes).collect()
     });
