@@ -8,6 +8,7 @@
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use rustix::fs::{FallocateFlags, fallocate};
+use shkv_node::disk::data_dir::{DataDir, LocalDataDir, MARGIN};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -79,12 +80,19 @@ fn write_back_parts(folder: &Path, rng: &mut SmallRng) {
         let path = entry.expect("the folder is readable").path();
         if path.is_dir() {
             write_back_parts(&path, rng);
-        } else if path.is_file() && !path.ends_with(BALLAST) {
+        } else if path.is_file() && !path.ends_with(BALLAST) && !path.ends_with(MARGIN) {
             let offsets = (0..path.metadata().expect("the file exists").len()).step_by(WRITEBACK_BYTES);
             let parts = offsets.filter(|_| rng.random()).map(|at| format!("-csync_range -wa {at} {WRITEBACK_BYTES}"));
             run(Command::new("xfs_io").args(parts).arg(&path));
         }
     }
+}
+
+/// Removes the margins of all data directories below a folder.
+fn remove_margins(folder: &Path) {
+    LocalDataDir(folder.to_owned()).remove_margin();
+    let entries = folder.read_dir().expect("the folder exists").flatten();
+    entries.map(|entry| entry.path()).filter(|path| path.is_dir()).for_each(|path| remove_margins(&path));
 }
 
 /// Limits the writes per second to a device; 0 removes the limit. Returns `false` if that is not permitted.
@@ -145,16 +153,25 @@ impl SmallDisk {
         self.device = mount_image(&self.folder);
     }
 
-    /// Fills the file system except for about `spare` bytes.
+    /// Fills the file system except for about `spare` bytes. The margins of nodes are among them.
     pub fn fill(&self, spare: u64) {
-        let ballast = File::create(self.folder.join(BALLAST)).expect("an empty file needs no space");
-        let mut length = 0;
+        self.take_free_space(); // so that no node creates its margin again
+        remove_margins(&self.folder);
+        let (ballast, length) = self.take_free_space();
+        ballast.set_len(length.saturating_sub(spare)).expect("a file can shrink on a full disk");
+    }
+
+    /// Takes all free space, as another program would. Returns the file that has it, and its length.
+    pub fn take_free_space(&self) -> (File, u64) {
+        let ballast = File::options().append(true).create(true).open(self.folder.join(BALLAST));
+        let ballast = ballast.expect("an empty file needs no space");
+        let mut length = ballast.metadata().expect("the file exists").len();
         for piece in [16 << 20, 1 << 20, 64 << 10] {
             while fallocate(&ballast, FallocateFlags::empty(), length, piece).is_ok() {
                 length += piece;
             }
         }
-        ballast.set_len(length.saturating_sub(spare)).expect("a file can shrink on a full disk");
+        (ballast, length)
     }
 
     /// Frees the space that [`Self::fill`] has taken.

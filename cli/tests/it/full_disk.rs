@@ -43,7 +43,7 @@ struct FullNode {
     client: Client,
     cluster: Cluster,
     disk: SmallDisk,
-    _folder: tempfile::TempDir,
+    folder: tempfile::TempDir,
 }
 
 fn key(number: u64) -> String {
@@ -91,7 +91,7 @@ impl FullNode {
         let flags: Vec<&str> = flags.split(' ').collect();
         let cluster = Cluster::start(binary(), &data.join("data"), &flags);
         load(&cluster.client().await, rows).await;
-        Self { client: cluster.client().await, cluster, disk, _folder: folder }
+        Self { client: cluster.client().await, cluster, disk, folder }
     }
 
     /// Puts a small row. Returns the code of the error, if it fails.
@@ -230,6 +230,19 @@ async fn start_flushes_more_deletes_than_the_disk_has_space() {
     node.restart_with(0).await;
     node.free_by_deleting(&[]).await;
     assert_eq!(node.client.count(..).await.unwrap(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "step disks: needs root, for a small file system"]
+async fn deletes_free_a_disk_that_another_program_has_filled() {
+    let rows = Rows { count: 30_000, value_bytes: 3_000, ttl: None };
+    for file_system in [FileSystem::Ext4, FileSystem::Xfs] {
+        let node = FullNode::loaded(file_system, rows, 4).await;
+        node.disk.take_free_space();
+        wait_until("the disk is full", async || node.refusal().await == Some(Some(RefusalCode::DiskFull))).await;
+        node.free_by_deleting(&Vec::from_iter(0..rows.count)).await;
+        assert!(node.folder.path().join("disk/data/Server0/margin").exists(), "{file_system:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

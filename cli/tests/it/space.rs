@@ -40,7 +40,11 @@ async fn put_rows(client: &Client, count: u64) {
     }
 }
 
+/// Omits the margin, which the node counts as free.
 fn disk_bytes(path: &Path) -> u64 {
+    if path.ends_with("margin") {
+        return 0;
+    }
     let Ok(entries) = path.read_dir() else { return path.metadata().map_or(0, |file| file.blocks() * 512) };
     entries.map(|entry| disk_bytes(&entry.unwrap().path())).sum()
 }

@@ -14,6 +14,8 @@ use std::time::Duration;
 
 const IDENTITY: &str = "identity";
 const LOCK: &str = "lock";
+/// The file that keeps the disk's margin from other programs.
+pub const MARGIN: &str = "margin";
 /// Number of attempts to lock the directory. More than one, because commands that only inspect the directory hold the lock for a moment.
 const LOCK_TRIES: u32 = 5;
 const LOCK_RETRY: Duration = Duration::from_millis(20);
@@ -58,6 +60,18 @@ pub trait DataDir: Send + Sync {
 
     /// Returns the free bytes; `u64::MAX` if the file system does not report them.
     fn free_bytes(&self) -> u64;
+
+    /// Returns the size of the file [`MARGIN`]; 0 if it does not exist.
+    fn margin_bytes(&self) -> u64;
+
+    /// Creates the file [`MARGIN`], or enlarges it to `bytes`, and allocates its space. Syncs nothing.
+    ///
+    /// # Errors
+    /// The operating system's. The file keeps its size then.
+    fn allocate_margin(&self, bytes: u64) -> io::Result<()>;
+
+    /// Removes the file [`MARGIN`], if it exists.
+    fn remove_margin(&self);
 }
 
 /// A data directory in the local file system.
@@ -130,6 +144,28 @@ impl DataDir for LocalDataDir {
 
     fn free_bytes(&self) -> u64 {
         rustix::fs::statvfs(&self.0).map_or(u64::MAX, |stat| stat.f_bavail.saturating_mul(stat.f_frsize))
+    }
+
+    fn margin_bytes(&self) -> u64 {
+        self.0.join(MARGIN).metadata().map_or(0, |file| file.len())
+    }
+
+    fn allocate_margin(&self, bytes: u64) -> io::Result<()> {
+        let file = OpenOptions::new().append(true).create(true).open(self.0.join(MARGIN))?;
+        let before = file.metadata()?.len();
+        let allocated = rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes);
+        Ok(allocated.inspect_err(|_| drop(file.set_len(before)))?)
+    }
+
+    fn remove_margin(&self) {
+        let path = self.0.join(MARGIN);
+        // XFS frees the space of a truncated file at once, but that of a removed one in the background.
+        let _ = OpenOptions::new().write(true).truncate(true).open(&path);
+        if let Err(error) = std::fs::remove_file(&path)
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            tracing::warn!("cannot remove {}: {error}", path.display());
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! The ledger of the free space on the data directory's disk, and stopping the node if the disk fails.
 //!
-//! Free space is what the file system reports. Work reserves the most that it can write, and must leave the *floor* of
-//! its [`Purpose`] to more urgent work.
+//! Free space is what the file system reports, and the file of the margin. Work reserves the most that it can write,
+//! and must leave the *floor* of its [`Purpose`] to more urgent work.
 
 use crate::Tuning;
 use crate::disk::allowance::{Allowance, Charge, Shares};
@@ -9,6 +9,7 @@ use crate::disk::data_dir::DataDir;
 use crate::disk::redb_space::RedbSpace;
 use parking_lot::Mutex;
 use shkv_proto::ShardId;
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::watch;
@@ -25,6 +26,8 @@ const MARGIN_BYTES_MIN: u64 = 2 * DELETES_BYTES;
 /// The fractions of the remaining space below the margin that two of the [`Shares`] get.
 const VERSIONS_DIVISOR: u64 = 4;
 const RECORDS_DIVISOR: u64 = 8;
+/// The fraction of the free space that two segments of the log take. They reserve nothing.
+const LOG_DIVISOR: u64 = 8;
 
 /// What space is used for, from the least urgent to the most urgent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -59,6 +62,12 @@ pub struct DiskSpace {
     pub fail: Box<dyn Fn(String) + Send + Sync>,
     history_disk_bytes: u64,
     redb: Arc<RedbSpace>,
+    /// Locked while the file changes or `free` is updated, so that its bytes count exactly once.
+    margin: Mutex<MarginFile>,
+    /// The size of that file, which `free` includes.
+    held: AtomicU64,
+    /// Bytes that a flush of the largest memtables so far may need. Deletes free nothing before that flush.
+    flush_bytes: AtomicU64,
     free: AtomicU64,
     reserved: AtomicU64,
     stalls: AtomicU64,
@@ -67,6 +76,13 @@ pub struct DiskSpace {
     was_full: AtomicBool,
     is_freeing: AtomicBool,
     has_stopped_flushes: AtomicBool,
+}
+
+/// The file that keeps the margin from other programs.
+#[derive(Default)]
+struct MarginFile {
+    /// Whether its allocation has failed for another reason than a lack of space. It is not tried again.
+    has_failed: bool,
 }
 
 /// Space that no other work gets until this is dropped.
@@ -136,6 +152,9 @@ impl DiskSpace {
             fail,
             history_disk_bytes: tuning.history_disk_bytes,
             redb,
+            margin: Mutex::default(),
+            held: AtomicU64::new(0),
+            flush_bytes: AtomicU64::new(0),
             free: AtomicU64::new(u64::MAX),
             reserved: AtomicU64::new(0),
             stalls: AtomicU64::new(0),
@@ -176,7 +195,33 @@ impl DiskSpace {
         let add =
             |reserved: u64| reserved.checked_add(bytes).filter(|sum| available >= if frees { bytes } else { *sum });
         self.reserved.try_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
-        Some(Reservation { space: self.clone(), bytes })
+        let reservation = Reservation { space: self.clone(), bytes };
+        if !self.fits_beside(self.held.load(Ordering::Relaxed)) {
+            self.release_margin();
+        }
+        // Some file systems return the space of the margin only later.
+        (self.last_free_bytes() >= bytes).then_some(reservation)
+    }
+
+    /// Returns whether the reservations and the log fit beside a file of the margin of this size.
+    fn fits_beside(&self, margin_bytes: u64) -> bool {
+        let free = self.last_free_bytes();
+        self.reserved.load(Ordering::Relaxed) < (free - free / LOG_DIVISOR).saturating_sub(margin_bytes)
+    }
+
+    /// Adds the space for a flush to the file of the margin, at the next [`DiskSpace::refresh`].
+    pub fn widen_margin(&self, flush_bytes: u64) {
+        self.flush_bytes.fetch_add(flush_bytes, Ordering::Relaxed);
+    }
+
+    /// Removes the file of the margin. Called only when work needs its space: a program that is still filling the disk
+    /// would take that, too.
+    pub fn release_margin(&self) {
+        let _margin = self.margin.lock();
+        if self.held.swap(0, Ordering::Relaxed) > 0 {
+            self.data_dir.remove_margin();
+            self.free.store(self.data_dir.free_bytes(), Ordering::Relaxed);
+        }
     }
 
     /// Returns whether the disk is above a floor. This admits writes, whose space their flush reserves.
@@ -230,9 +275,30 @@ impl DiskSpace {
         self.is_freeing.load(Ordering::Relaxed)
     }
 
-    /// Reads the free space.
+    /// Reads the free space. Creates or enlarges the file of the margin, with up to half of it.
     pub fn refresh(&self) {
-        self.free.store(self.data_dir.free_bytes(), Ordering::Relaxed);
+        let mut margin = self.margin.lock();
+        let held_bytes = self.data_dir.margin_bytes();
+        let free = self.data_dir.free_bytes().saturating_add(held_bytes);
+        self.held.store(held_bytes, Ordering::Relaxed);
+        self.free.store(free, Ordering::Relaxed);
+        // The file grows in steps, because each allocation delays the next sync of the log.
+        let step = self.floor_bytes(Purpose::Maintain).max(DELETES_BYTES);
+        let wanted_bytes = self.flush_bytes.load(Ordering::Relaxed) + step / 2;
+        let bytes = wanted_bytes.next_multiple_of(step).min(free / 2);
+        let is_due = held_bytes == 0 || bytes >= held_bytes + step;
+        if is_due && !margin.has_failed && self.admits(Purpose::Maintain) && self.fits_beside(bytes) {
+            match self.data_dir.allocate_margin(bytes) {
+                Ok(()) => self.held.store(bytes, Ordering::Relaxed),
+                Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {}
+                Err(error) => {
+                    let data = self.data_dir.path().display();
+                    tracing::warn!("{data}: cannot preallocate the margin, so other programs can take it: {error}");
+                    margin.has_failed = true;
+                }
+            }
+        }
+        drop(margin);
         if self.admits(Purpose::Maintain) && self.allowance_holds.load(Ordering::Relaxed) == 0 {
             *self.allowance.lock() = Allowance::default();
         }
@@ -256,6 +322,11 @@ impl DiskSpace {
     /// Returns the free bytes as of the last check; `u64::MAX` if the file system does not report them.
     pub fn last_free_bytes(&self) -> u64 {
         self.free.load(Ordering::Relaxed)
+    }
+
+    /// Returns the free bytes that work can write without a reservation.
+    pub fn bytes_beside_margin(&self) -> u64 {
+        self.last_free_bytes().saturating_sub(self.held.load(Ordering::Relaxed))
     }
 
     /// Returns the sizes of redb's file.
@@ -301,13 +372,37 @@ pub fn fail_once(reason: watch::Sender<Option<String>>) -> Box<dyn Fn(String) + 
 mod tests {
     use super::*;
     use crate::disk::allowance::ChargeKind;
-    use crate::disk::data_dir::LocalDataDir;
+    use crate::disk::data_dir::{LocalDataDir, MARGIN};
+    use std::os::unix::fs::MetadataExt;
 
     fn with_free_mib(free_mib: u64) -> Arc<DiskSpace> {
         let space =
             DiskSpace::new(Arc::new(LocalDataDir("".into())), Arc::default(), &Tuning::default(), Box::new(drop));
         space.free.store(free_mib << 20, Ordering::Relaxed);
         Arc::new(space)
+    }
+
+    /// Returns the ledger of a real directory, with a margin of 2 MiB.
+    fn in_folder(folder: &std::path::Path) -> Arc<DiskSpace> {
+        let tuning = Tuning { disk_reserve_bytes: 4 << 20, ..Tuning::default() };
+        Arc::new(DiskSpace::new(Arc::new(LocalDataDir(folder.into())), Arc::default(), &tuning, Box::new(drop)))
+    }
+
+    #[test]
+    fn margin_is_a_file_until_work_needs_its_space() {
+        let folder = tempfile::tempdir().unwrap();
+        let space = in_folder(folder.path());
+        let file_bytes = || folder.path().join(MARGIN).metadata().ok().map(|file| file.blocks() * 512);
+        space.refresh();
+        assert!(file_bytes() >= Some(2 << 20));
+        space.free.store(3 << 20, Ordering::Relaxed);
+        drop(space.reserve(Purpose::Free, 64 << 10).unwrap());
+        assert!(file_bytes().is_some(), "the work fits beside it");
+        drop(space.reserve(Purpose::Free, 1 << 20).unwrap());
+        assert_eq!(file_bytes(), None);
+        space.widen_margin(2 << 20);
+        space.refresh();
+        assert!(file_bytes() >= Some(4 << 20));
     }
 
     #[test]
@@ -332,7 +427,8 @@ mod tests {
 
     #[test]
     fn allowance_for_a_full_follower_is_not_renewed_by_the_own_disk() {
-        let space = with_free_mib(1_000);
+        let folder = tempfile::tempdir().unwrap();
+        let space = in_folder(folder.path());
         let overwrite = [Charge { kind: ChargeKind::Value(b"row"), bytes: 1 << 20 }];
         let take = || {
             space.refresh();

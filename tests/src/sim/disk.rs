@@ -65,6 +65,8 @@ struct SimDiskState {
     /// Number of handles of each file of the rows. A file without a name exists until they are closed.
     handles: BTreeMap<u64, usize>,
     capacity: u64,
+    /// The size of the node's file for the margin.
+    margin_bytes: u64,
     /// Whether overwriting needs free space until the old blocks are released, as on a copy-on-write file system.
     copy_on_write: bool,
     /// Number of the running process. Handles of earlier processes fail.
@@ -125,6 +127,7 @@ impl SimDisk {
             removed: vec![],
             handles: BTreeMap::new(),
             capacity,
+            margin_bytes: 0,
             copy_on_write: seed.is_multiple_of(4),
             process: 0,
             power_loss_after: None,
@@ -258,12 +261,20 @@ impl SimDisk {
         corrupted_log_bits + corrupted_recoveries + corrupted_reads > 0
     }
 
-    /// Sets the disk's size.
+    /// Sets the disk's size. Unlike another program, this can also take the space of the margin's file.
     pub fn set_capacity(&self, bytes: u64) {
-        self.0.state.lock().capacity = bytes;
+        let mut state = self.0.state.lock();
+        state.capacity = bytes;
+        state.margin_bytes = state.margin_bytes.min(bytes.saturating_sub(state.used_bytes()));
     }
 
-    /// Returns the bytes in use.
+    /// Takes all free space, as another program would.
+    pub fn fill(&self) {
+        let mut state = self.0.state.lock();
+        state.capacity = state.capacity.min(state.used_bytes() + state.margin_bytes);
+    }
+
+    /// Returns the bytes in use, without the margin's file.
     #[must_use]
     pub fn used_bytes(&self) -> u64 {
         self.0.state.lock().used_bytes()
@@ -276,6 +287,7 @@ impl SimDisk {
         (state.corrupt_next_read, state.last_log) = (false, None);
         (state.stats.corrupted_log_bits, state.stats.corrupted_row_bits, state.stats.rows_lost) = (0, 0, 0);
         state.identity = None;
+        state.margin_bytes = 0;
         state.files.clear();
         state.names.clear();
         state.removed.clear();
@@ -325,7 +337,7 @@ impl SimDiskState {
     }
 
     fn check_space(&mut self, bytes: u64) -> io::Result<()> {
-        if self.used_bytes() + bytes > self.capacity {
+        if self.used_bytes() + self.margin_bytes + bytes > self.capacity {
             self.stats.rejected_writes += 1;
             return Err(io::Error::new(io::ErrorKind::StorageFull, "no space left on device"));
         }
@@ -371,7 +383,23 @@ impl DataDir for SimDisk {
 
     fn free_bytes(&self) -> u64 {
         let state = self.0.state.lock();
-        state.capacity.saturating_sub(state.used_bytes())
+        state.capacity.saturating_sub(state.used_bytes() + state.margin_bytes)
+    }
+
+    fn margin_bytes(&self) -> u64 {
+        self.0.state.lock().margin_bytes
+    }
+
+    fn allocate_margin(&self, bytes: u64) -> io::Result<()> {
+        let mut state = self.0.state.lock();
+        let added = bytes - state.margin_bytes;
+        state.check_space(added)?;
+        state.margin_bytes = bytes;
+        Ok(())
+    }
+
+    fn remove_margin(&self) {
+        self.0.state.lock().margin_bytes = 0;
     }
 }
 

@@ -128,6 +128,11 @@ fn deletes_free_full_disks_in_all_circumstances() {
 }
 
 #[test]
+fn deletes_free_disks_that_other_programs_have_filled() {
+    assert_directed_valid(directed::FILLED_BY_OTHERS, 2);
+}
+
+#[test]
 fn leader_with_space_does_not_use_up_the_disk_of_a_follower_that_it_needs() {
     assert_directed_valid(directed::NEEDED_FULL_FOLLOWER, 4);
 }

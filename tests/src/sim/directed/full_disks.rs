@@ -11,6 +11,7 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 use shkv_client::{Keyspace, RefusalCode};
 use shkv_net::platform::{self, sim::ConnectionLoss, sim::Storage};
+use shkv_node::disk::data_dir::DataDir;
 use shkv_proto::feature::FLOOR;
 use shkv_proto::limits::KEY_BYTES_MAX;
 use std::sync::Arc;
@@ -33,6 +34,15 @@ pub const NEEDED_FULL_FOLLOWER: Scenario = Scenario {
     run: |seed, bug| {
         let configure = |run: &mut Run| configure(run, Circumstance::LostNode);
         run_directed(seed, bug, configure, |run| fill_and_free(run, Circumstance::LostNode))
+    },
+};
+
+/// Other programs take the last byte of all disks.
+pub const FILLED_BY_OTHERS: Scenario = Scenario {
+    name: "filled-by-others",
+    run: |seed, bug| {
+        let configure = |run: &mut Run| configure(run, Circumstance::OtherPrograms);
+        run_directed(seed, bug, configure, |run| fill_and_free(run, Circumstance::OtherPrograms))
     },
 };
 
@@ -69,6 +79,8 @@ enum Circumstance {
     LostNode,
     /// The disks are filled by the previous release, and then the cluster is upgraded.
     Upgrade,
+    /// Other programs take the whole reserve. With odd seeds, the nodes restart then.
+    OtherPrograms,
 }
 
 /// The last digit of a seed selects one.
@@ -133,7 +145,7 @@ fn fill_and_free(run: &mut Run, circumstance: Circumstance) {
             Circumstance::SmallerDisks(count) if at < count => SMALLER_DISK_BYTES,
             Circumstance::TinyDisk if at == 0 => RESERVE_BYTES * 3 / 2,
             Circumstance::LostNode if at == 0 => SMALLER_DISK_BYTES,
-            Circumstance::LostNode => 2 * DISK_BYTES,
+            Circumstance::LostNode | Circumstance::OtherPrograms => 2 * DISK_BYTES,
             _ => DISK_BYTES,
         });
     }
@@ -167,6 +179,12 @@ fn run_parts(run: &mut Run, filler: &Arc<Filler>) -> ClientResult {
             restart_all(run);
             run_part(run, "filling again", filler.clone().fill(), |_| ())?;
         }
+        Circumstance::OtherPrograms => {
+            NODES.for_each(|at| run.cluster.nodes[at].disk.fill());
+            if run.sim.seed % 2 == 1 {
+                restart_all(run);
+            }
+        }
         Circumstance::Overwrites => run_part(run, "overwriting", filler.clone().overwrite(), |_| ())?,
         Circumstance::Upgrade => {
             run.upgrade_all();
@@ -195,6 +213,10 @@ fn run_parts(run: &mut Run, filler: &Arc<Filler>) -> ClientResult {
     }
     if !run.run_until(PART_MS_MAX, |run| run.is_fully_replicated() && run.is_converged()) {
         return Err("a replica stays behind".into());
+    }
+    let has_margins = |run: &Run| NODES.into_iter().all(|at| run.cluster.nodes[at].disk.margin_bytes() > 0);
+    if filler.circumstance == Circumstance::OtherPrograms && !run.run_until(PART_MS_MAX, |run| has_margins(run)) {
+        return Err("a margin is not created again".into());
     }
     let addrs = filler.addrs.clone();
     run_part(run, "the drop", async move { Ok(connect(&addrs).await.drop_keyspace(KEYSPACE).await?) }, |_| ())

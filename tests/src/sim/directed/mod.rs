@@ -63,7 +63,7 @@ pub use expiry::{BUSY_EXPIRY, BUSY_SWEEP};
 pub use fairness::{BUSY_KEY, BUSY_KEY_AT_TWO_BALANCERS, BUSY_LOCKS};
 pub use flushes::{FLUSHES, FLUSHES_AND_THE_PAST, HALF_A_FLUSH};
 pub use founding::{FirstLists, INTERRUPTED_CREATION, WIPED_DISKS, WIPED_DISKS_SEEDS, wipe_disks};
-pub use full_disks::{FULL_DISK_KINDS, FULL_DISKS, NEEDED_FULL_FOLLOWER};
+pub use full_disks::{FILLED_BY_OTHERS, FULL_DISK_KINDS, FULL_DISKS, NEEDED_FULL_FOLLOWER};
 pub use growth::{SIZE, SLOTS};
 pub use idempotency::IDEMPOTENCY_KEYS;
 pub use in_flight::{ENTRIES_IN_FLIGHT, OVERWRITTEN_ENTRIES};
@@ -101,7 +101,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 101] = [
+pub const ALL: [Scenario; 102] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -118,6 +118,7 @@ pub const ALL: [Scenario; 101] = [
     CORRUPTED_LOG,
     FULL_DISKS,
     NEEDED_FULL_FOLLOWER,
+    FILLED_BY_OTHERS,
     RESHARDS_UNDER_WRITES,
     RESHARD_WITH_LATE_MAP,
     LATE_TARGETS,
