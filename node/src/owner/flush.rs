@@ -27,6 +27,12 @@ const FREE_FOR_RESHARD: usize = 4;
 /// also uses the disk.
 const RESHARD_MEMORY_FACTOR: usize = 2;
 
+/// Bytes of a shard's entries in flight from which no other follows. It is at most this fraction of the memtables.
+const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
+const IN_FLIGHT_TABLE_DIVISOR: usize = 8;
+/// Bytes that a throttled shard proposes at once, however little memory is released.
+const THROTTLED_BYTES_MIN: usize = 64 << 10;
+
 /// Interval of flushes while the disk is full: deleted rows free their space only after a flush.
 const FULL_DISK_FLUSH_EVERY: Duration = Duration::from_secs(1);
 
@@ -59,6 +65,30 @@ impl Owner {
     /// Returns this owner's share of the memory for memtables, in bytes.
     pub(super) fn table_bytes_max(&self) -> usize {
         self.share.of(self.shared.tuning.table_bytes as u64) as usize
+    }
+
+    /// Returns whether more rows may be added to memory.
+    pub(super) fn has_memory(&self) -> bool {
+        let bytes_max = if self.flushing { self.throttle.bytes_max() } else { self.table_bytes_max() };
+        // On a full disk only deletes are accepted. They need memory, because they free space only after a flush.
+        let extra = if self.shared.space.is_full() { self.table_bytes_max() / 2 } else { 0 };
+        self.active_bytes <= bytes_max + extra + self.stalls.events_bytes_max()
+            || (self.flushing && self.throttle.own_share_bytes() > 0)
+    }
+
+    /// Returns the bytes that a shard may have in flight. If it proposed its whole queue whenever the throttle has
+    /// released a little, it would then finish no write for seconds, like a shard that has failed.
+    pub(super) fn in_flight_bytes_max(&self) -> usize {
+        let bytes_max = IN_FLIGHT_BYTES_MAX.min(self.table_bytes_max() / IN_FLIGHT_TABLE_DIVISOR);
+        if !self.flushing {
+            return bytes_max;
+        }
+        let released = self.throttle.bytes_max().saturating_sub(self.active_bytes).max(self.throttle.own_share_bytes());
+        bytes_max.min(released.max(THROTTLED_BYTES_MIN))
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.active_bytes + self.sealed_bytes
     }
 
     /// Lends unused memory to the block cache. While the owner is idle, its rows are flushed if they use more than half of the memory for

@@ -84,16 +84,11 @@ const ROUND_MAX: usize = 512;
 /// block its thread for seconds, and miss heartbeats. It is at most this fraction of the memtables.
 const APPLIED_BYTES_MAX: usize = 128 << 10;
 const APPLIED_TABLE_DIVISOR: usize = 16;
-/// Bytes of a shard's entries in flight from which no other follows. It is at most this fraction of the memtables.
-const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
-const IN_FLIGHT_TABLE_DIVISOR: usize = 8;
 /// Number of rows that are prefetched together.
 const PREFETCHED: usize = 64;
 /// Maximum number of times that the owner yields before a round, so that other tasks of this thread can add messages to the round. Calling
 /// `sched_yield` as well, to let other processes run, was not faster.
 const GATHER_YIELDS_MAX: usize = 4;
-/// Bytes that a throttled shard proposes at once, however little memory is released.
-const THROTTLED_BYTES_MIN: usize = 64 << 10;
 /// Interval at which throttled writes are checked again.
 const THROTTLE_CHECK_EVERY: Duration = Duration::from_millis(2);
 
@@ -494,12 +489,12 @@ impl Owner {
         let is_over = self.last_batch.is_over(now, |number| shards.get(number).is_some_and(Shard::has_in_flight));
         self.throttle.advance(now);
         let has_memory = self.has_memory();
-        let may_propose = is_over && has_memory;
         let disk_budget_bytes = self.disk_budget_bytes();
         if self.flushing && (!has_memory || disk_budget_bytes < 0) {
             self.waiting_writers.get_or_insert_with(WaitingWriters::begin);
         }
-        if may_propose {
+        let may_pass = |number: &u32| self.shards.get(*number).is_some_and(Shard::lets_small_writes_pass);
+        if is_over && (has_memory || self.blocked_shards.iter().any(may_pass)) {
             self.unblock_proposals();
         }
         for number in std::mem::take(&mut self.unfinished_shards) {
@@ -509,7 +504,8 @@ impl Owner {
         self.prepare_round(now);
         let mut round = std::mem::take(&mut self.round);
         let changes_before = round.history.written;
-        round.may_propose = may_propose;
+        round.may_propose = is_over;
+        round.has_memory = has_memory;
         round.applied_bytes_max = APPLIED_BYTES_MAX.min(self.table_bytes_max() / APPLIED_TABLE_DIVISOR) as u64;
         round.in_flight_bytes_max = self.in_flight_bytes_max();
         round.entry_bytes_max =
@@ -651,30 +647,6 @@ impl Owner {
             }
             self.mark_dirty(number);
         }
-    }
-
-    /// Returns whether more rows may be added to memory.
-    fn has_memory(&self) -> bool {
-        let bytes_max = if self.flushing { self.throttle.bytes_max() } else { self.table_bytes_max() };
-        // On a full disk only deletes are accepted. They need memory, because they free space only after a flush.
-        let extra = if self.shared.space.is_full() { self.table_bytes_max() / 2 } else { 0 };
-        self.active_bytes <= bytes_max + extra + self.stalls.events_bytes_max()
-            || (self.flushing && self.throttle.own_share_bytes() > 0)
-    }
-
-    /// Returns the bytes that a shard may have in flight. If it proposed its whole queue whenever the throttle has
-    /// released a little, it would then finish no write for seconds, like a shard that has failed.
-    fn in_flight_bytes_max(&self) -> usize {
-        let bytes_max = IN_FLIGHT_BYTES_MAX.min(self.table_bytes_max() / IN_FLIGHT_TABLE_DIVISOR);
-        if !self.flushing {
-            return bytes_max;
-        }
-        let released = self.throttle.bytes_max().saturating_sub(self.active_bytes).max(self.throttle.own_share_bytes());
-        bytes_max.min(released.max(THROTTLED_BYTES_MIN))
-    }
-
-    fn memory_bytes(&self) -> usize {
-        self.active_bytes + self.sealed_bytes
     }
 
     /// Sends Raft messages, one frame per node.

@@ -40,8 +40,10 @@ pub struct Round {
     pub space_report: u64,
     /// The cluster's feature level.
     pub level: u32,
-    /// Whether entries may be proposed: the previous batch is durable, and there is memory for more rows.
+    /// Whether entries may be proposed: the previous batch is durable.
     pub may_propose: bool,
+    /// Whether there is memory for more rows.
+    pub has_memory: bool,
     /// Bytes of a shard's entries in flight from which no other follows.
     pub in_flight_bytes_max: usize,
     /// Maximum bytes of an entry with several writes.

@@ -138,6 +138,8 @@ pub struct Shard {
     in_flight: VecDeque<InFlightEntry>,
     /// Whether the last proposed entry must be applied before the next one is built.
     has_barrier: bool,
+    /// Number of entries of small writes that may still precede the next large write, even without memory.
+    passing_entries: u8,
     lock_queue: lock_queue::LockQueue,
     lock_watch: lock_watch::LockWatch,
     /// The rules by which the next entry is applied.
@@ -213,6 +215,7 @@ impl Shard {
             queued_bytes: 0,
             in_flight: VecDeque::new(),
             has_barrier: false,
+            passing_entries: 0,
             lock_queue: lock_queue::LockQueue::default(),
             lock_watch: lock_watch::LockWatch::default(),
             rules,
@@ -325,7 +328,7 @@ impl Shard {
         }
         self.reads.request_round(&mut self.replica, tokens, round.now, distance::round_trip());
         self.advance_pending_change(round.now);
-        if !round.may_propose {
+        if !round.may_propose || !round.has_memory {
             self.block_writes(round);
         }
         let applied_end = round.applied_bytes + round.applied_bytes_max;

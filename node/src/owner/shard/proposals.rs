@@ -20,6 +20,9 @@ const ENTRIES_IN_FLIGHT: usize = 16;
 const DISK_BUDGET_DIVISOR: isize = 8;
 /// Size of a value from which small writes may pass it.
 const LARGE_BYTES_MIN: usize = 256 << 10;
+/// Number of entries of small writes that need no memory after a large write. That one may have overdrawn the memory by
+/// seconds of flushing, for which the renewal of a lock cannot wait.
+const PASSING_ENTRIES_MAX: u8 = 16;
 
 impl Shard {
     /// Returns whether the next entry may be proposed now.
@@ -47,13 +50,26 @@ impl Shard {
             && (bytes as isize) < round.table_growth_max / DISK_BUDGET_DIVISOR
     }
 
+    /// Returns whether small writes can be proposed without memory.
+    pub(in crate::owner) fn lets_small_writes_pass(&self) -> bool {
+        self.passing_entries > 0
+    }
+
     /// Proposes the queued writes in as few entries as their size limit allows.
     pub(super) fn propose(&mut self, round: &mut Round) {
+        if self.is_blocked && round.has_memory {
+            return; // until the next round
+        }
         while (!self.queue.is_empty() || self.expiry.is_due)
             && self.has_room_in_flight(round)
             && !self.waits_for_expiries(self.is_reset_next())
         {
             let_small_writes_pass(&mut self.queue);
+            let is_passing = self.lets_small_writes_pass() && self.queue.front().is_some_and(WriteJob::is_small);
+            if !round.has_memory && !is_passing {
+                return;
+            }
+            self.passing_entries -= u8::from(is_passing);
             let entry_builder = &mut round.entry_builder;
             entry_builder.begin(self.log_time(round.now));
             let mut waiters = Waiters::with_capacity(self.queue.len().min(1024));
@@ -75,6 +91,9 @@ impl Shard {
             let has_fence = self.replica_view.fence() != Epoch::NONE;
             while let Some(job) = self.queue.front().filter(|_| !self.expiry.defers_writes() && !self.is_reset_next()) {
                 let bytes = job.head.len() + job.tail.len();
+                if is_passing && (is_large(job) || !(round.has_memory || job.is_small())) {
+                    break;
+                }
                 // The first write is added regardless of its size, because it would not fit into a later entry either.
                 if waiters.len() > internal_writes && entry_builder.bytes() + bytes > round.entry_bytes_max {
                     break;
@@ -97,6 +116,9 @@ impl Shard {
                     entry_builder.add(job.kind, &job.head, &job.tail);
                 }
                 self.has_barrier |= job.kind.is_barrier();
+                if is_large(job) {
+                    self.passing_entries = PASSING_ENTRIES_MAX;
+                }
                 self.queued_bytes -= bytes;
                 waiters.extend(self.queue.pop_front().map(|job| {
                     let was_locked = job.waiter.proposed.is_some();
@@ -104,6 +126,11 @@ impl Shard {
                 }));
             }
             self.propose_entry(waiters, round);
+            // In the same round, the small writes would wait for the large one's sync. It follows in the next.
+            if is_passing && round.has_memory && self.queue.front().is_some_and(is_large) {
+                self.passing_entries = 0;
+                return self.block_writes(round);
+            }
         }
     }
 
@@ -136,14 +163,27 @@ impl Shard {
     }
 }
 
-/// Moves a large write at the front behind the small writes of other rows that directly follow it. They would otherwise
-/// wait until it is applied. It is proposed directly after them, so it does not starve.
+fn is_large(job: &WriteJob) -> bool {
+    job.tail.len() >= LARGE_BYTES_MIN
+}
+
+/// Moves the small writes of other rows before the large writes at the front. They would otherwise wait until those are
+/// applied. Only [a few entries](PASSING_ENTRIES_MAX) precede the first large one, so it does not starve.
 fn let_small_writes_pass(queue: &mut VecDeque<WriteJob>) {
-    let large = queue.front().filter(|job| job.tail.len() >= LARGE_BYTES_MIN);
-    let Some(large_key) = large.and_then(WriteJob::only_key) else { return };
-    let may_pass = |job: &&WriteJob| job.is_small() && job.only_key().is_some_and(|key| key != large_key);
-    let passing = queue.iter().skip(1).take_while(may_pass).count();
-    queue.make_contiguous()[..=passing].rotate_left(1);
+    if !queue.front().is_some_and(is_large) {
+        return;
+    }
+    let mut large_keys = Vec::new();
+    let may_swap = |job: &&WriteJob| match job.only_key() {
+        Some(key) if is_large(job) => {
+            large_keys.push(key.to_vec());
+            true
+        }
+        Some(key) => job.is_small() && large_keys.iter().all(|large_key| large_key != key),
+        None => false,
+    };
+    let count = queue.iter().take_while(may_swap).count();
+    queue.make_contiguous()[..count].sort_by_key(is_large);
 }
 
 #[cfg(test)]
@@ -153,7 +193,7 @@ mod tests {
     use shkv_proto::message::{Condition, Write};
 
     #[test]
-    fn only_small_writes_of_other_rows_pass_a_large_one() {
+    fn only_small_writes_of_other_rows_pass_large_ones() {
         // A capital letter is a large write of its key, and `!` is a barrier.
         let job = |letter: u8| {
             let key = [letter.to_ascii_lowercase()];
@@ -162,7 +202,7 @@ mod tests {
             let value = vec![letter; if letter.is_ascii_uppercase() { LARGE_BYTES_MIN } else { 1 }];
             WriteJob::new(kind, codec::encode(&write).unwrap().into(), value.into(), Waiter::none(), 0)
         };
-        for (before, after) in [("Abc", "bcA"), ("Abac", "bAac"), ("AbCd", "bACd"), ("A!b", "A!b"), ("aBc", "aBc")] {
+        for (before, after) in [("Abc", "bcA"), ("Abac", "bAac"), ("AbCdc", "bdACc"), ("A!b", "A!b"), ("aBc", "aBc")] {
             let mut queue = before.bytes().map(job).collect();
             let_small_writes_pass(&mut queue);
             assert_eq!(String::from_iter(queue.iter().map(|job| char::from(job.tail[0]))), after);
