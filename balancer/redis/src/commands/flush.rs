@@ -5,7 +5,7 @@
 use super::keys::visible;
 use crate::DATABASES;
 use crate::storage::names;
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use shkv_client::connection::{RequestOptions, add_failure};
 use shkv_client::store::Store;
 use shkv_proto::access::Caller;
@@ -30,7 +30,11 @@ pub(crate) async fn run(store: &Store, database: Option<usize>, options: &Reques
         None => {
             store.catch_up(options).await?;
             let routes = store.routes();
-            DATABASES.iter().filter_map(|name| Some(routes.map().keyspace(name)?.id)).collect()
+            let id_of = |database: usize| Some(routes.map().keyspace(DATABASES[database])?.id);
+            // A database that is unavailable refuses the command before any is emptied.
+            let existing = (0..DATABASES.len()).filter(|database| id_of(*database).is_some());
+            try_join_all(existing.map(|database| names::confirm(store, (database, b""), options))).await?;
+            (0..DATABASES.len()).filter_map(id_of).collect()
         }
     };
     let flush = Flush { store, options, has_removed: AtomicBool::new(false) };

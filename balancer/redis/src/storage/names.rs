@@ -6,7 +6,7 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock: for deadlines")]
 
 use crate::passwords::has_password;
-use crate::{DATABASES, HIDDEN_PREFIX};
+use crate::{COMMAND_TIMEOUT, DATABASES, HIDDEN_PREFIX};
 use shkv_client::connection::RequestOptions;
 use shkv_client::store::Store;
 use shkv_proto::limits::{KEY_BYTES_MAX, REPLICAS_DEFAULT};
@@ -69,12 +69,16 @@ pub(crate) async fn resolve(store: &Store, database: usize, options: &RequestOpt
 
 /// Returns the keyspace that a database had at some moment during this call. It is for commands on all keys, which are not atomic, and
 /// stay with that keyspace if it is swapped later. Needs only the shard of `key`, which may be any bytes.
+///
+/// That shard gets no more time than for any command. A flush that has waited for a restore would erase it.
 pub(crate) async fn confirm(
     store: &Store,
     (database, key): (usize, &[u8]),
     options: &RequestOptions,
 ) -> Result<Option<KeyspaceId>, Failure> {
     let key = if key.is_empty() { HIDDEN_PREFIX } else { &key[..key.len().min(KEY_BYTES_MAX)] };
+    let deadline = options.deadline.min(Instant::now() + COMMAND_TIMEOUT.get());
+    let options = &RequestOptions { deadline, ..options.clone() };
     loop {
         let resolved = resolve(store, database, options).await?;
         let Some(keyspace) = resolved.keyspace else { return Ok(None) };
