@@ -229,8 +229,18 @@ impl Group {
         }
     }
 
-    /// Fails the `count` requests of a round that has not advanced, and refuses all that wait behind it.
+    /// Returns whether the failure of a round shows that its shard does not advance. An outcome is also unknown if the
+    /// shard has refused a retry.
+    fn has_stalled(&self, failure: &Failure) -> bool {
+        !matches!(failure, Failure::Unknown { .. })
+            || self.round_started.elapsed() + call::PAUSE_MAX >= COMMAND_TIMEOUT.get()
+    }
+
+    /// Fails the `count` requests of a round. If it has not advanced, refuses all that wait behind it.
     fn stall(&mut self, count: usize, failure: &Failure) {
+        if !self.has_stalled(failure) {
+            return (0..count).for_each(|_| self.finish(0, Err(failure.clone())));
+        }
         // These go first: a client that has its error may send the next command at once.
         self.executor.refuse_behind(&self.keys);
         (0..count).for_each(|_| self.finish(0, Err(failure.clone())));
@@ -491,7 +501,9 @@ impl Group {
                     self.requests.push_back(request);
                 }
                 Err(failure) => {
-                    self.executor.refuse_behind(&request.keys);
+                    if self.has_stalled(&failure) {
+                        self.executor.refuse_behind(&request.keys);
+                    }
                     request.refuse(failure);
                 }
             }
