@@ -342,8 +342,8 @@ impl Reader {
                 Request::TooLarge(bytes) => {
                     self.session.abort_transaction();
                     Action::Reply(Reply::error(format_args!(
-                        "the command has {bytes} bytes; the limit is {COMMAND_BYTES_MAX}, and {VALUE_BYTES_MAX} for a value, or \
-                         {} for the payload of RESTORE",
+                        "the command has {bytes} bytes; the limit is {COMMAND_BYTES_MAX}, and {VALUE_BYTES_MAX} for a value; \
+                         only the command RESTORE takes a payload of {}",
                         payload_bytes_max()
                     )))
                 }
