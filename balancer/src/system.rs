@@ -113,7 +113,11 @@ async fn read_stored(cluster: &Arc<Cluster>) -> Result<Option<SystemState>, Syst
 }
 
 /// Stores the last moment of a backup. The other balancers see it when they next read the system shard.
-pub(crate) async fn record_backup(cluster: &Arc<Cluster>, record: RecordBackup) -> Result<(), Failure> {
+pub(crate) async fn record_backup(cluster: &Arc<Cluster>, mut record: RecordBackup) -> Result<(), Failure> {
+    // A manual backup must not hide that the timer has stopped.
+    if let Some((_, interval)) = cluster.metrics.last_backup.age_and_interval().filter(|_| record.every_ms == 0) {
+        record.every_ms = interval.as_millis() as u64;
+    }
     let value = serde_json::to_vec(&record).map_err(|error| Failure::unknown(error.to_string()))?;
     let put = BatchOp::Put { key: BACKUP, value_bytes: value.len() as u32, condition: Condition::Always };
     conditional(cluster, vec![put], value).await.map_err(SystemError::into_failure)?;

@@ -49,6 +49,7 @@ async fn metrics_count_node_requests_and_cover_dashboards() {
     assert!(!text.contains("backup_age"), "there was no backup");
     let backup = tempfile::tempdir().unwrap();
     crate::backup::run_json(&cluster, &["backup", backup.path().to_str().unwrap(), "--every", "1h"]);
+    crate::backup::run_json(&cluster, &["backup", backup.path().to_str().unwrap()]); // keeps the interval
     let mut redis = crate::redis::Redis::connect(&cluster);
     assert!(redis.command_line("LPOP key/0").starts_with("WRONGTYPE"));
     let master = format!("redis_master{{addr={}}} 1", cluster.ready()["redis"]);
