@@ -164,7 +164,7 @@ impl Node {
                 interval.tick().await;
                 watching.space.refresh();
                 if watching.log.no_space() || watching.space.redb_space().is_waiting() {
-                    watching.space.release_margin();
+                    watching.space.shrink_margin(0);
                 }
                 watching.space.log_change();
                 watching.log.log().fit_segments_to(watching.space.last_free_bytes());
@@ -355,7 +355,7 @@ fn open(
     };
     let log_error = |error| StartError::Log { data: data.clone(), error };
     let at = |problem: &'static str| move |error| StartError::Data { data: data.clone(), problem, error };
-    data_dir.remove_margin(); // a start on a full disk needs its space
+    data_dir.shrink_margin(0); // a start on a full disk needs its space
     let disk = data_dir.log().map_err(at("cannot be written to"))?;
     let rows = data_dir.rows();
     // The first start creates and syncs redb's file before the node accepts connections, joins a cluster or creates a log. So if the node

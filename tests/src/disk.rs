@@ -90,7 +90,7 @@ fn write_back_parts(folder: &Path, rng: &mut SmallRng) {
 
 /// Removes the margins of all data directories below a folder.
 fn remove_margins(folder: &Path) {
-    LocalDataDir(folder.to_owned()).remove_margin();
+    LocalDataDir(folder.to_owned()).shrink_margin(0);
     let entries = folder.read_dir().expect("the folder exists").flatten();
     entries.map(|entry| entry.path()).filter(|path| path.is_dir()).for_each(|path| remove_margins(&path));
 }

@@ -70,8 +70,8 @@ pub trait DataDir: Send + Sync {
     /// The operating system's. The file keeps its size then.
     fn allocate_margin(&self, bytes: u64) -> io::Result<()>;
 
-    /// Removes the file [`MARGIN`], if it exists.
-    fn remove_margin(&self);
+    /// Truncates the file [`MARGIN`] to `bytes`, if it exists. Removes it for 0.
+    fn shrink_margin(&self, bytes: u64);
 }
 
 /// A data directory in the local file system.
@@ -157,14 +157,14 @@ impl DataDir for LocalDataDir {
         Ok(allocated.inspect_err(|_| drop(file.set_len(before)))?)
     }
 
-    fn remove_margin(&self) {
+    fn shrink_margin(&self, bytes: u64) {
         let path = self.0.join(MARGIN);
         // XFS frees the space of a truncated file at once, but that of a removed one in the background.
-        let _ = OpenOptions::new().write(true).truncate(true).open(&path);
-        if let Err(error) = std::fs::remove_file(&path)
+        let truncated = OpenOptions::new().write(true).open(&path).and_then(|file| file.set_len(bytes));
+        if let Err(error) = if bytes == 0 { std::fs::remove_file(&path) } else { truncated }
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!("cannot remove {}: {error}", path.display());
+            tracing::warn!("cannot shrink {}: {error}", path.display());
         }
     }
 }

@@ -196,17 +196,18 @@ impl DiskSpace {
             |reserved: u64| reserved.checked_add(bytes).filter(|sum| available >= if frees { bytes } else { *sum });
         self.reserved.try_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
         let reservation = Reservation { space: self.clone(), bytes };
-        if !self.fits_beside(self.held.load(Ordering::Relaxed)) {
-            self.release_margin();
+        let room_bytes = self.margin_room_bytes();
+        if self.held.load(Ordering::Relaxed) > room_bytes {
+            self.shrink_margin(room_bytes.min(self.last_free_bytes() / 2));
         }
         // Some file systems return the space of the margin only later.
         (self.last_free_bytes() >= bytes).then_some(reservation)
     }
 
-    /// Returns whether the reservations and the log fit beside a file of the margin of this size.
-    fn fits_beside(&self, margin_bytes: u64) -> bool {
-        let free = self.last_free_bytes();
-        self.reserved.load(Ordering::Relaxed) < (free - free / LOG_DIVISOR).saturating_sub(margin_bytes)
+    /// Returns the size of the largest file of the margin beside which the reservations and the log fit.
+    fn margin_room_bytes(&self) -> u64 {
+        let free = if self.admits(Purpose::Maintain) { self.last_free_bytes() } else { 0 };
+        (free - free / LOG_DIVISOR).saturating_sub(self.reserved.load(Ordering::Relaxed))
     }
 
     /// Adds the space for a flush to the file of the margin, at the next [`DiskSpace::refresh`].
@@ -214,14 +215,23 @@ impl DiskSpace {
         self.flush_bytes.fetch_add(flush_bytes, Ordering::Relaxed);
     }
 
-    /// Removes the file of the margin. Called only when work needs its space: a program that is still filling the disk
-    /// would take that, too.
-    pub fn release_margin(&self) {
+    /// Returns the file of the margin to the file system, except for `bytes`. Called only when work needs its space: a
+    /// program that is still filling the disk would take that, too.
+    pub fn shrink_margin(&self, bytes: u64) {
         let _margin = self.margin.lock();
-        if self.held.swap(0, Ordering::Relaxed) > 0 {
-            self.data_dir.remove_margin();
-            self.free.store(self.data_dir.free_bytes(), Ordering::Relaxed);
+        if self.held.load(Ordering::Relaxed) > bytes {
+            self.data_dir.shrink_margin(bytes);
+            self.read_free_bytes();
         }
+    }
+
+    /// Updates `free` and `held`, and returns them. The caller has locked `margin`.
+    fn read_free_bytes(&self) -> (u64, u64) {
+        let held_bytes = self.data_dir.margin_bytes();
+        let free = self.data_dir.free_bytes().saturating_add(held_bytes);
+        self.held.store(held_bytes, Ordering::Relaxed);
+        self.free.store(free, Ordering::Relaxed);
+        (free, held_bytes)
     }
 
     /// Returns whether the disk is above a floor. This admits writes, whose space their flush reserves.
@@ -278,16 +288,12 @@ impl DiskSpace {
     /// Reads the free space. Creates or enlarges the file of the margin, with up to half of it.
     pub fn refresh(&self) {
         let mut margin = self.margin.lock();
-        let held_bytes = self.data_dir.margin_bytes();
-        let free = self.data_dir.free_bytes().saturating_add(held_bytes);
-        self.held.store(held_bytes, Ordering::Relaxed);
-        self.free.store(free, Ordering::Relaxed);
+        let (free, held_bytes) = self.read_free_bytes();
         // The file grows in steps, because each allocation delays the next sync of the log.
         let step = self.floor_bytes(Purpose::Maintain).max(DELETES_BYTES);
         let wanted_bytes = self.flush_bytes.load(Ordering::Relaxed) + step / 2;
-        let bytes = wanted_bytes.next_multiple_of(step).min(free / 2);
-        let is_due = held_bytes == 0 || bytes >= held_bytes + step;
-        if is_due && !margin.has_failed && self.admits(Purpose::Maintain) && self.fits_beside(bytes) {
+        let bytes = wanted_bytes.next_multiple_of(step).min(free / 2).min(self.margin_room_bytes());
+        if bytes > held_bytes && bytes - held_bytes >= step.min(held_bytes) && !margin.has_failed {
             match self.data_dir.allocate_margin(bytes) {
                 Ok(()) => self.held.store(bytes, Ordering::Relaxed),
                 Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {}
@@ -399,6 +405,9 @@ mod tests {
         drop(space.reserve(Purpose::Free, 64 << 10).unwrap());
         assert!(file_bytes().is_some(), "the work fits beside it");
         drop(space.reserve(Purpose::Free, 1 << 20).unwrap());
+        assert!((1 << 20..2 << 20).contains(&file_bytes().unwrap()), "it keeps what the work does not need");
+        space.free.store(1 << 20, Ordering::Relaxed);
+        drop(space.reserve(Purpose::Free, 64 << 10).unwrap());
         assert_eq!(file_bytes(), None);
         space.widen_margin(2 << 20);
         space.refresh();

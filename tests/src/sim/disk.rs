@@ -398,8 +398,8 @@ impl DataDir for SimDisk {
         Ok(())
     }
 
-    fn remove_margin(&self) {
-        self.0.state.lock().margin_bytes = 0;
+    fn shrink_margin(&self, bytes: u64) {
+        self.0.state.lock().margin_bytes = bytes;
     }
 }
 
