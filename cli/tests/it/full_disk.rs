@@ -239,7 +239,16 @@ async fn deletes_free_a_disk_that_another_program_has_filled() {
     for file_system in [FileSystem::Ext4, FileSystem::Xfs] {
         let node = FullNode::loaded(file_system, rows, 4).await;
         node.disk.take_free_space();
-        wait_until("the disk is full", async || node.refusal().await == Some(Some(RefusalCode::DiskFull))).await;
+        // The margin is larger than the reserve, so puts use its rest first.
+        let mut is_full = false;
+        for number in 0..300 {
+            let put = node.client.put(format!("more{number}"), random_bytes(number, 1 << 20)).await;
+            is_full = put.is_err_and(|error| error.code() == Some(RefusalCode::DiskFull));
+            if is_full {
+                break;
+            }
+        }
+        assert!(is_full, "{file_system:?}");
         node.free_by_deleting(&Vec::from_iter(0..rows.count)).await;
         assert!(node.folder.path().join("disk/data/Server0/margin").exists(), "{file_system:?}");
     }

@@ -4,7 +4,7 @@
 #![expect(clippy::disallowed_methods, reason = "performs I/O: reads and writes the data directory")]
 
 use crate::StartError;
-use crate::disk::{Disk, LocalDisk, sync_folder};
+use crate::disk::{Allocation, Disk, LocalDisk, sync_folder};
 use std::any::Any;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -152,6 +152,9 @@ impl DataDir for LocalDataDir {
 
     fn allocate_margin(&self, bytes: u64) -> io::Result<()> {
         let file = OpenOptions::new().append(true).create(true).open(self.0.join(MARGIN))?;
+        if super::DiskFile::allocation(&file) != Allocation::Blocks {
+            return Err(io::Error::other("Btrfs would return its space too late"));
+        }
         let before = file.metadata()?.len();
         let allocated = rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes);
         Ok(allocated.inspect_err(|_| drop(file.set_len(before)))?)
@@ -159,7 +162,7 @@ impl DataDir for LocalDataDir {
 
     fn shrink_margin(&self, bytes: u64) {
         let path = self.0.join(MARGIN);
-        // XFS frees the space of a truncated file at once, but that of a removed one in the background.
+        // XFS frees the space of a truncated file at once, but frees a removed one in the background.
         let truncated = OpenOptions::new().write(true).open(&path).and_then(|file| file.set_len(bytes));
         if let Err(error) = if bytes == 0 { std::fs::remove_file(&path) } else { truncated }
             && error.kind() != io::ErrorKind::NotFound

@@ -403,7 +403,7 @@ mod tests {
         assert!(file_bytes() >= Some(2 << 20));
         space.free.store(3 << 20, Ordering::Relaxed);
         drop(space.reserve(Purpose::Free, 64 << 10).unwrap());
-        assert!(file_bytes().is_some(), "the work fits beside it");
+        assert!(file_bytes().is_some(), "the work does not need it");
         drop(space.reserve(Purpose::Free, 1 << 20).unwrap());
         assert!((1 << 20..2 << 20).contains(&file_bytes().unwrap()), "it keeps what the work does not need");
         space.free.store(1 << 20, Ordering::Relaxed);

@@ -38,7 +38,7 @@ thread_local! {
     static IN_PLACE: RefCell<Option<InPlace>> = const { RefCell::new(None) };
 }
 
-/// Reads on the thread of their task. redb cannot give up a read: any error of its file fails the database. So at a miss
+/// Reads on the thread of their task. redb cannot abort a read: any error of its file fails the database. So at a miss
 /// of the system's cache the read keeps the thread, and the runtime's other tasks move to another one.
 #[derive(Clone, Default)]
 pub struct InPlace {

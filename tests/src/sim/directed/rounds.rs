@@ -99,7 +99,7 @@ fn share_rounds(run: &mut Run) {
     });
 }
 
-/// Clients of a balancer without the leader each get their own result, also beside one whose row is no number.
+/// Clients of a balancer without the leader each get their own result, also beside one whose row is not a number.
 async fn send_changes_together(clients: &mut [Connection]) -> ClientResult {
     const REFUSED: usize = 3;
     execute(&mut clients[0], format!("SET changed/{REFUSED} text")).await?;
