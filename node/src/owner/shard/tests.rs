@@ -14,6 +14,7 @@ use shkv_proto::{KeyspaceId, ShardId};
 
 /// Kinds of Raft messages.
 const APPEND: u8 = 3;
+const APPEND_RESPONSE: u8 = 4;
 const VOTE_RESPONSE: u8 = 6;
 const PRE_VOTE_RESPONSE: u8 = 18;
 
@@ -54,10 +55,9 @@ fn message(kind: u8, term: u64) -> RaftMessage {
     }
 }
 
-#[test]
-fn first_candidate_waits_for_slow_votes() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut shard = follower(&folder);
+/// Returns the same replica after an election whose votes have taken seconds.
+fn elected(folder: &tempfile::TempDir) -> Shard {
+    let mut shard = follower(folder);
     shard.campaigns = true;
     for number in 0..10 {
         let now = number as u64 * 1_000_000_000;
@@ -70,7 +70,48 @@ fn first_candidate_waits_for_slow_votes() {
             .unwrap();
     }
     shard.replica.step(&message(VOTE_RESPONSE, 8), vec![], 10_000_000_000);
-    assert!(shard.replica.leads());
+    shard
+}
+
+#[test]
+fn first_candidate_waits_for_slow_votes() {
+    assert!(elected(&tempfile::tempdir().unwrap()).replica.leads());
+}
+
+#[test]
+fn small_writes_do_not_wait_for_the_memory_of_large_ones() {
+    const NOW: u64 = 10_000_000_000;
+    let folder = tempfile::tempdir().unwrap();
+    let mut shard = elected(&folder);
+    let mut synced = 10;
+    // A capital letter is a large write. Returns the writes that one round has left, after all others are applied.
+    let mut left_after = |writes: &str, has_memory: bool| {
+        for letter in writes.bytes() {
+            let write = Write { keyspace: KeyspaceId(1), key: &[letter], condition: Condition::Always, id: None };
+            let value = vec![letter; if letter.is_ascii_uppercase() { 2 << 20 } else { 1 }];
+            let head = codec::encode(&write).unwrap().into();
+            shard.queue_in_turn(WriteJob::new(WriteKind::Put, head, value.into(), Waiter::none(), NOW));
+        }
+        for may_propose in [true, false, false] {
+            synced += 1;
+            shard.is_blocked = false;
+            let mut round = Round { now: NOW, synced, write: synced + 1, may_propose, has_memory, ..Round::default() };
+            round.in_flight_bytes_max = 1 << 20;
+            round.entry_bytes_max = 1 << 20;
+            round.applied_bytes_max = 1 << 30;
+            round.table_growth_max = 1 << 30;
+            shard.advance(&mut 0, &mut round).unwrap();
+            let index = shard.replica.log_bounds().1;
+            shard.replica.step(&RaftMessage { index, ..message(APPEND_RESPONSE, 8) }, vec![], NOW);
+        }
+        String::from_iter(shard.queue.iter().map(|job| char::from(job.tail[0])))
+    };
+    left_after("", true);
+    assert_eq!(left_after("a", false), "a", "small writes alone are throttled");
+    assert_eq!(left_after("B", true), "");
+    assert_eq!(left_after("CDe", false), "CD");
+    assert_eq!(left_after("f", true), "CD", "it would wait for the sync of the large one");
+    assert_eq!(left_after("g", true), "D", "a large one does not starve");
 }
 
 #[test]
