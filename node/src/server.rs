@@ -87,8 +87,10 @@ impl Thread {
         if platform::is_simulated() {
             return Ok(Self { end: None, handle: Handle::current(), thread: None });
         }
-        let mut runtime = tokio::runtime::Builder::new_current_thread();
-        runtime.on_thread_park(yield_before_sleep);
+        // Only this flavour can move its tasks to another thread, which a read in place needs.
+        let mut runtime = tokio::runtime::Builder::new_multi_thread();
+        runtime.worker_threads(1).thread_name(format!("owner-{number}")).on_thread_park(yield_before_sleep);
+        runtime.on_thread_start(readers::sharing_a_queue());
         let runtime = runtime.max_blocking_threads(READERS_MAX).enable_all().build()?;
         let handle = runtime.handle().clone();
         let (end, ended) = oneshot::channel::<()>();

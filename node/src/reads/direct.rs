@@ -65,6 +65,9 @@ impl OwnReads {
             #[cfg(debug_assertions)]
             faults::delay_read().await;
             let mut count = 1;
+            if !in_place.is_free() {
+                return None;
+            }
             let response = in_place.run(|| read(&shared, &request, &mut count))??;
             record(&shared, &request.header, shared.clock.now().saturating_sub(received_ns), count);
             Some(response)

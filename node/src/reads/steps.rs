@@ -2,7 +2,9 @@
 
 use crate::owner::Message;
 use crate::replica_view::{ReplicaView, read_failed};
-use crate::rows::store::{StoreError, lower_prediction, predict_read_bytes, predict_row_bytes, readers};
+use crate::rows::store::{
+    StoreError, has_large_rows, lower_prediction, predict_read_bytes, predict_row_bytes, readers,
+};
 use crate::shared::Shared;
 #[cfg(debug_assertions)]
 use crate::testing::faults;
@@ -45,7 +47,8 @@ pub async fn read_row_blocking<T: Send + 'static>(
     let reserved_bytes = predict_row_bytes();
     let memory = reserve(reserved_bytes).await?;
     let (sender, receiver) = oneshot::channel();
-    readers::submit(move || {
+    let submit = if has_large_rows() { readers::submit } else { readers::submit_row };
+    submit(move || {
         // The reads before it may have found much larger rows.
         let result = if predict_row_bytes() <= 2 * reserved_bytes {
             lower_prediction();

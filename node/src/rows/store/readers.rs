@@ -1,11 +1,12 @@
 //! Runs short reads that may wait for the disk on other threads. One thread takes them in turn, because waking a thread
 //! costs more than reading a page from the system's cache. Another one starts only when all others wait for the disk.
 //!
-//! A balancer's task [reads in place](InPlace) instead.
+//! While no read waits for the disk, a single row is [read in place](InPlace) instead.
 
 use super::disk_waits;
 use parking_lot::Mutex;
 use shkv_net::platform;
+use shkv_net::task::boxed;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -31,7 +32,7 @@ type Read = Box<dyn FnOnce() + Send>;
 
 thread_local! {
     /// The queue to which this thread adds reads.
-    static OWN: Arc<Mutex<Queue>> = Arc::default();
+    static OWN: RefCell<Arc<Mutex<Queue>>> = RefCell::default();
     /// The queue from which this thread takes reads, while it is a reader.
     static SERVED: RefCell<Option<Arc<Mutex<Queue>>>> = const { RefCell::new(None) };
     /// While this thread reads in place.
@@ -53,11 +54,8 @@ impl InPlace {
         self.waiting.load(Ordering::Relaxed) == 0
     }
 
-    /// Runs a read. Returns `None` if it may not start, or panics.
+    /// Runs a read. Returns `None` if it panics.
     pub fn run<T>(&self, read: impl FnOnce() -> T) -> Option<T> {
-        if !self.is_free() {
-            return None;
-        }
         IN_PLACE.set(Some(self.clone()));
         let done = disk_waits::permit(|| catch_unwind(AssertUnwindSafe(read)));
         IN_PLACE.set(None);
@@ -84,6 +82,7 @@ struct Queue {
     /// Number of readers that wait for the disk, and of those whose read is large.
     waiting: usize,
     waiting_for_large: usize,
+    in_place: InPlace,
 }
 
 impl Queue {
@@ -97,13 +96,35 @@ pub fn submit(read: impl FnOnce() + Send + 'static) {
     if platform::is_simulated() {
         return disk_waits::permit(read);
     }
-    OWN.with(|queue| update(queue, |queue| queue.reads.push_back(Box::new(|| disk_waits::permit(read)))));
+    OWN.with_borrow(|queue| update(queue, |queue| queue.reads.push_back(Box::new(|| disk_waits::permit(read)))));
 }
 
 /// Returns whether a read that this thread has queued waits for the disk now.
 #[must_use]
 pub fn is_waiting() -> bool {
-    OWN.with(|queue| queue.lock().waiting > 0)
+    OWN.with_borrow(|queue| queue.lock().waiting > 0)
+}
+
+/// Like [`submit`], for a read of one row. It runs in a task on this thread, unless another read waits for the disk.
+#[expect(clippy::disallowed_methods, reason = "starts a task: only that one waits at a miss")]
+pub fn submit_row(read: impl FnOnce() + Send + 'static) {
+    if Handle::current().runtime_flavor() != RuntimeFlavor::MultiThread {
+        return submit(read);
+    }
+    tokio::spawn(boxed(async move {
+        let in_place = OWN.with_borrow(|queue| queue.lock().in_place.clone());
+        if in_place.is_free() && !is_waiting() {
+            in_place.run(read);
+        } else {
+            submit(read);
+        }
+    }));
+}
+
+/// Returns a function for the start of a runtime's threads, after which they share one queue.
+pub fn sharing_a_queue() -> impl Fn() + Send + Sync {
+    let queue = Arc::<Mutex<Queue>>::default();
+    move || OWN.set(queue.clone())
 }
 
 /// Runs a long read on a separate thread.
@@ -221,11 +242,24 @@ mod tests {
             let (sender, receiver) = mpsc::channel();
             let thread = std::thread::current().id();
             assert_eq!(in_place.run(|| std::thread::current().id()), Some(thread));
-            tokio::spawn(async move { sender.send(other.run(|| "a second read")).unwrap() });
-            assert_eq!(in_place.run(|| while_waiting(0, || receiver.recv_timeout(WAIT_MAX))), Some(Ok(None)));
+            tokio::spawn(async move { sender.send(other.is_free()).unwrap() });
+            assert_eq!(in_place.run(|| while_waiting(0, || receiver.recv_timeout(WAIT_MAX))), Some(Ok(false)));
             assert!(in_place.is_free());
         };
         tokio::spawn(waits_for_other_task).await.unwrap();
+    }
+
+    #[test]
+    fn row_is_handed_over_only_while_another_waits() {
+        let runtime = Builder::new_multi_thread().worker_threads(1).on_thread_start(sharing_a_queue()).build().unwrap();
+        let _entered = runtime.enter();
+        let (sender, results) = mpsc::channel();
+        submit_row(move || {
+            let (second_done, second) = mpsc::channel();
+            submit_row(move || second_done.send(is_reader()).unwrap());
+            sender.send((is_reader(), while_waiting(0, || second.recv_timeout(WAIT_MAX)))).unwrap();
+        });
+        assert_eq!(results.recv(), Ok((false, Ok(true))));
     }
 
     #[tokio::test]
