@@ -5,6 +5,7 @@
 use crate::clock::Clock;
 use crate::disk::data_dir::{DataDir, LocalDataDir};
 use crate::disk::identity::Identity;
+use crate::disk::margin::{Margin, NO_SPACE_RETRY};
 use crate::disk::space::{DiskSpace, Purpose, fail_once};
 use crate::level::Levels;
 use crate::log::writer::{LogWriteId, LogWriter};
@@ -53,8 +54,6 @@ const ACCEPT_BACKLOG: u32 = 4096;
 const DISK_CHECK_EVERY: Duration = Duration::from_secs(1);
 /// The interval while a real disk is nearly full. Within a second, fast puts could use up the whole reserve.
 const LOW_DISK_CHECK_EVERY: Duration = Duration::from_millis(50);
-/// Interval at which a start is retried while the disk is full.
-const NO_SPACE_RETRY: Duration = Duration::from_millis(500);
 /// Timeout of each step of a stop: flushing, and then completing requests.
 const STOP_TIME_MAX: Duration = Duration::from_secs(10);
 
@@ -162,12 +161,11 @@ impl Node {
         let watching = shared.clone();
         handles[0].spawn(boxed(async move {
             let mut interval = tokio::time::interval(DISK_CHECK_EVERY);
+            let mut margin = Margin::default();
             loop {
                 interval.tick().await;
                 watching.space.refresh();
-                if watching.log.no_space() || watching.space.redb_space().is_waiting() {
-                    watching.space.shrink_margin(0);
-                }
+                margin.keep(&watching.space, watching.log.no_space(), Duration::from_nanos(watching.clock.now()));
                 watching.space.log_change();
                 watching.log.log().fit_segments_to(watching.space.last_free_bytes());
                 if watching.space.wanted_bytes() > 0 {

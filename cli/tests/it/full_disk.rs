@@ -193,7 +193,7 @@ async fn delete_during_move_to_small_disk(retained_log: &str, has_arrived: fn(u6
     load(&client, Rows { count: 20_000, value_bytes: 3_000, ttl: None }).await;
     let folder = data.path().join("disk");
     let disk = SmallDisk::mount(&folder);
-    disk.fill((RESERVE_MIB + 8) << 20);
+    disk.fill((RESERVE_MIB + RESERVE_MIB / 4 + 8) << 20); // the node first takes its margin
     let line = format!(
         "node --name small --data {}/data --listen 127.0.0.1:0 --join {} --log-segment-bytes 1MiB \
          --disk-reserve-bytes {RESERVE_MIB}MiB",
@@ -238,8 +238,13 @@ async fn deletes_free_a_disk_that_another_program_has_filled() {
     let rows = Rows { count: 30_000, value_bytes: 3_000, ttl: None };
     for file_system in [FileSystem::Ext4, FileSystem::Xfs] {
         let node = FullNode::loaded(file_system, rows, 4).await;
+        // The program tries again for a moment, while the node is still flushing.
+        let began = std::time::Instant::now();
         node.disk.take_free_space();
-        // The margin is larger than the reserve, so puts use its rest first.
+        while began.elapsed() < Duration::from_millis(200) {
+            node.disk.take_free_space();
+        }
+        // The margin can be larger than the reserve, so puts use its rest first.
         let mut is_full = false;
         for number in 0..300 {
             let put = node.client.put(format!("more{number}"), random_bytes(number, 1 << 20)).await;

@@ -40,7 +40,7 @@ async fn put_rows(client: &Client, count: u64) {
     }
 }
 
-/// Omits the margin, which the node counts as free.
+/// Omits the margin, which has no data.
 fn disk_bytes(path: &Path) -> u64 {
     if path.ends_with("margin") {
         return 0;

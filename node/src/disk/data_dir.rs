@@ -64,11 +64,11 @@ pub trait DataDir: Send + Sync {
     /// Returns the size of the file [`MARGIN`]; 0 if it does not exist.
     fn margin_bytes(&self) -> u64;
 
-    /// Creates the file [`MARGIN`], or enlarges it to `bytes`, and allocates its space. Syncs nothing.
+    /// Allocates `bytes` at the end of the file [`MARGIN`], which it creates if necessary. Syncs nothing.
     ///
     /// # Errors
     /// The operating system's. The file keeps its size then.
-    fn allocate_margin(&self, bytes: u64) -> io::Result<()>;
+    fn extend_margin(&self, bytes: u64) -> io::Result<()>;
 
     /// Truncates the file [`MARGIN`] to `bytes`, if it exists. Removes it for 0.
     fn shrink_margin(&self, bytes: u64);
@@ -150,13 +150,13 @@ impl DataDir for LocalDataDir {
         self.0.join(MARGIN).metadata().map_or(0, |file| file.len())
     }
 
-    fn allocate_margin(&self, bytes: u64) -> io::Result<()> {
+    fn extend_margin(&self, bytes: u64) -> io::Result<()> {
         let file = OpenOptions::new().append(true).create(true).open(self.0.join(MARGIN))?;
         if super::DiskFile::allocation(&file) != Allocation::Blocks {
             return Err(io::Error::other("Btrfs would return its space too late"));
         }
         let before = file.metadata()?.len();
-        let allocated = rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes);
+        let allocated = rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), before, bytes);
         Ok(allocated.inspect_err(|_| drop(file.set_len(before)))?)
     }
 

@@ -6,6 +6,7 @@ pub mod allowance;
 mod btrfs;
 pub mod data_dir;
 pub mod identity;
+pub mod margin;
 pub mod redb_space;
 pub mod space;
 

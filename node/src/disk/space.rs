@@ -1,7 +1,7 @@
 //! The ledger of the free space on the data directory's disk, and stopping the node if the disk fails.
 //!
-//! Free space is what the file system reports, and the file of the margin. Work reserves the most that it can write,
-//! and must leave the *floor* of its [`Purpose`] to more urgent work.
+//! Free space is what the file system reports. Work reserves the most that it can write, and must leave the *floor* of
+//! its [`Purpose`] to more urgent work.
 
 use crate::Tuning;
 use crate::disk::allowance::{Allowance, Charge, Shares};
@@ -9,7 +9,6 @@ use crate::disk::data_dir::DataDir;
 use crate::disk::redb_space::RedbSpace;
 use parking_lot::Mutex;
 use shkv_proto::ShardId;
-use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::watch;
@@ -26,8 +25,6 @@ const MARGIN_BYTES_MIN: u64 = 2 * DELETES_BYTES;
 /// The fractions of the remaining space below the margin that two of the [`Shares`] get.
 const VERSIONS_DIVISOR: u64 = 4;
 const RECORDS_DIVISOR: u64 = 8;
-/// The fraction of the free space that two segments of the log take. They reserve nothing.
-const LOG_DIVISOR: u64 = 8;
 
 /// What space is used for, from the least urgent to the most urgent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -62,27 +59,18 @@ pub struct DiskSpace {
     pub fail: Box<dyn Fn(String) + Send + Sync>,
     history_disk_bytes: u64,
     redb: Arc<RedbSpace>,
-    /// Locked while the file changes or `free` is updated, so that its bytes count exactly once.
-    margin: Mutex<MarginFile>,
-    /// The size of that file, which `free` includes.
-    held: AtomicU64,
-    /// Bytes that a flush of the largest memtables so far may need. Deletes free nothing before that flush.
-    flush_bytes: AtomicU64,
     free: AtomicU64,
     reserved: AtomicU64,
+    /// Bytes that the [margin](super::margin) lacks. Puts leave them, too.
+    missing_margin: AtomicU64,
+    /// The most bytes that a flush of all memtables can write.
+    unflushed: AtomicU64,
     stalls: AtomicU64,
     allowance: Mutex<Allowance>,
     allowance_holds: AtomicU64,
     was_full: AtomicBool,
     is_freeing: AtomicBool,
     has_stopped_flushes: AtomicBool,
-}
-
-/// The file that keeps the margin from other programs.
-#[derive(Default)]
-struct MarginFile {
-    /// Whether its allocation has failed for another reason than a lack of space. It is not tried again.
-    has_failed: bool,
 }
 
 /// Space that no other work gets until this is dropped.
@@ -152,11 +140,10 @@ impl DiskSpace {
             fail,
             history_disk_bytes: tuning.history_disk_bytes,
             redb,
-            margin: Mutex::default(),
-            held: AtomicU64::new(0),
-            flush_bytes: AtomicU64::new(0),
             free: AtomicU64::new(u64::MAX),
             reserved: AtomicU64::new(0),
+            missing_margin: AtomicU64::new(0),
+            unflushed: AtomicU64::new(0),
             stalls: AtomicU64::new(0),
             allowance: Mutex::default(),
             allowance_holds: AtomicU64::new(0),
@@ -172,13 +159,15 @@ impl DiskSpace {
     }
 
     /// Returns the free bytes that work must leave.
-    fn floor_bytes(&self, purpose: Purpose) -> u64 {
+    pub(super) fn floor_bytes(&self, purpose: Purpose) -> u64 {
         let own = self.own_reserve_bytes();
         // Pages that the file system cannot take back still take new rows, but neither the log nor every size of row.
         let with_kept_pages = |floor: u64| floor.saturating_sub(self.redb.kept_bytes()).max(own / 2);
         match purpose {
             Purpose::Optional => with_kept_pages(self.reserve_bytes.saturating_mul(2)),
-            Purpose::Grow => with_kept_pages(self.reserve_bytes),
+            Purpose::Grow => {
+                with_kept_pages(self.reserve_bytes).saturating_add(self.missing_margin.load(Ordering::Relaxed))
+            }
             Purpose::Copy => own / 2,
             Purpose::Maintain => MARGIN_BYTES_MIN.clamp(own / 4, own / 2),
             Purpose::Flush => (COMMITS_BYTES + self.redb.disk_bytes() / FILE_BYTES_PER_COMMITS_BYTE).min(own / 4),
@@ -195,43 +184,7 @@ impl DiskSpace {
         let add =
             |reserved: u64| reserved.checked_add(bytes).filter(|sum| available >= if frees { bytes } else { *sum });
         self.reserved.try_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
-        let reservation = Reservation { space: self.clone(), bytes };
-        let room_bytes = self.margin_room_bytes();
-        if self.held.load(Ordering::Relaxed) > room_bytes {
-            self.shrink_margin(room_bytes.min(self.last_free_bytes() / 2));
-        }
-        // Some file systems return the space of the margin only later.
-        (self.last_free_bytes() >= bytes).then_some(reservation)
-    }
-
-    /// Returns the size of the largest file of the margin beside which the reservations and the log fit.
-    fn margin_room_bytes(&self) -> u64 {
-        let free = if self.admits(Purpose::Maintain) { self.last_free_bytes() } else { 0 };
-        (free - free / LOG_DIVISOR).saturating_sub(self.reserved.load(Ordering::Relaxed))
-    }
-
-    /// Adds the space for a flush to the file of the margin, at the next [`DiskSpace::refresh`].
-    pub fn widen_margin(&self, flush_bytes: u64) {
-        self.flush_bytes.fetch_add(flush_bytes, Ordering::Relaxed);
-    }
-
-    /// Returns the file of the margin to the file system, except for `bytes`. Called only when work needs its space: a
-    /// program that is still filling the disk would take that, too.
-    pub fn shrink_margin(&self, bytes: u64) {
-        let _margin = self.margin.lock();
-        if self.held.load(Ordering::Relaxed) > bytes {
-            self.data_dir.shrink_margin(bytes);
-            self.read_free_bytes();
-        }
-    }
-
-    /// Updates `free` and `held`, and returns them. The caller has locked `margin`.
-    fn read_free_bytes(&self) -> (u64, u64) {
-        let held_bytes = self.data_dir.margin_bytes();
-        let free = self.data_dir.free_bytes().saturating_add(held_bytes);
-        self.held.store(held_bytes, Ordering::Relaxed);
-        self.free.store(free, Ordering::Relaxed);
-        (free, held_bytes)
+        Some(Reservation { space: self.clone(), bytes })
     }
 
     /// Returns whether the disk is above a floor. This admits writes, whose space their flush reserves.
@@ -257,7 +210,29 @@ impl DiskSpace {
 
     /// Returns whether puts are refused.
     pub fn is_full(&self) -> bool {
-        !self.admits(Purpose::Grow) || self.stalls.load(Ordering::Relaxed) > 0
+        !self.admits(Purpose::Grow) || self.has_stalled_flush()
+    }
+
+    pub(super) fn has_stalled_flush(&self) -> bool {
+        self.stalls.load(Ordering::Relaxed) > 0
+    }
+
+    pub(super) fn set_missing_margin(&self, bytes: u64) {
+        self.missing_margin.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Replaces an owner's part of the bytes that a flush of all memtables can write.
+    pub fn count_unflushed(&self, bytes_before: u64, bytes: u64) {
+        self.unflushed.fetch_add(bytes.wrapping_sub(bytes_before), Ordering::Relaxed);
+    }
+
+    pub(super) fn unflushed_bytes_max(&self) -> u64 {
+        self.unflushed.load(Ordering::Relaxed)
+    }
+
+    #[cfg(test)]
+    pub(super) fn set_free_bytes(&self, bytes: u64) {
+        self.free.store(bytes, Ordering::Relaxed);
     }
 
     /// Returns the bytes that are missing until optional work could reserve as much as the reserve.
@@ -285,26 +260,9 @@ impl DiskSpace {
         self.is_freeing.load(Ordering::Relaxed)
     }
 
-    /// Reads the free space. Creates or enlarges the file of the margin, with up to half of it.
+    /// Reads the free space.
     pub fn refresh(&self) {
-        let mut margin = self.margin.lock();
-        let (free, held_bytes) = self.read_free_bytes();
-        // The file grows in steps, because each allocation delays the next sync of the log.
-        let step = self.floor_bytes(Purpose::Maintain).max(DELETES_BYTES);
-        let wanted_bytes = self.flush_bytes.load(Ordering::Relaxed) + step / 2;
-        let bytes = wanted_bytes.next_multiple_of(step).min(free / 2).min(self.margin_room_bytes());
-        if bytes > held_bytes && bytes - held_bytes >= step.min(held_bytes) && !margin.has_failed {
-            match self.data_dir.allocate_margin(bytes) {
-                Ok(()) => self.held.store(bytes, Ordering::Relaxed),
-                Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {}
-                Err(error) => {
-                    let data = self.data_dir.path().display();
-                    tracing::warn!("{data}: cannot preallocate the margin, so other programs can take it: {error}");
-                    margin.has_failed = true;
-                }
-            }
-        }
-        drop(margin);
+        self.free.store(self.data_dir.free_bytes(), Ordering::Relaxed);
         if self.admits(Purpose::Maintain) && self.allowance_holds.load(Ordering::Relaxed) == 0 {
             *self.allowance.lock() = Allowance::default();
         }
@@ -328,11 +286,6 @@ impl DiskSpace {
     /// Returns the free bytes as of the last check; `u64::MAX` if the file system does not report them.
     pub fn last_free_bytes(&self) -> u64 {
         self.free.load(Ordering::Relaxed)
-    }
-
-    /// Returns the free bytes that work can write without a reservation.
-    pub fn bytes_beside_margin(&self) -> u64 {
-        self.last_free_bytes().saturating_sub(self.held.load(Ordering::Relaxed))
     }
 
     /// Returns the sizes of redb's file.
@@ -378,40 +331,13 @@ pub fn fail_once(reason: watch::Sender<Option<String>>) -> Box<dyn Fn(String) + 
 mod tests {
     use super::*;
     use crate::disk::allowance::ChargeKind;
-    use crate::disk::data_dir::{LocalDataDir, MARGIN};
-    use std::os::unix::fs::MetadataExt;
+    use crate::disk::data_dir::LocalDataDir;
 
     fn with_free_mib(free_mib: u64) -> Arc<DiskSpace> {
         let space =
             DiskSpace::new(Arc::new(LocalDataDir("".into())), Arc::default(), &Tuning::default(), Box::new(drop));
         space.free.store(free_mib << 20, Ordering::Relaxed);
         Arc::new(space)
-    }
-
-    /// Returns the ledger of a real directory, with a margin of 2 MiB.
-    fn in_folder(folder: &std::path::Path) -> Arc<DiskSpace> {
-        let tuning = Tuning { disk_reserve_bytes: 4 << 20, ..Tuning::default() };
-        Arc::new(DiskSpace::new(Arc::new(LocalDataDir(folder.into())), Arc::default(), &tuning, Box::new(drop)))
-    }
-
-    #[test]
-    fn margin_is_a_file_until_work_needs_its_space() {
-        let folder = tempfile::tempdir().unwrap();
-        let space = in_folder(folder.path());
-        let file_bytes = || folder.path().join(MARGIN).metadata().ok().map(|file| file.blocks() * 512);
-        space.refresh();
-        assert!(file_bytes() >= Some(2 << 20));
-        space.free.store(3 << 20, Ordering::Relaxed);
-        drop(space.reserve(Purpose::Free, 64 << 10).unwrap());
-        assert!(file_bytes().is_some(), "the work does not need it");
-        drop(space.reserve(Purpose::Free, 1 << 20).unwrap());
-        assert!((1 << 20..2 << 20).contains(&file_bytes().unwrap()), "it keeps what the work does not need");
-        space.free.store(1 << 20, Ordering::Relaxed);
-        drop(space.reserve(Purpose::Free, 64 << 10).unwrap());
-        assert_eq!(file_bytes(), None);
-        space.widen_margin(2 << 20);
-        space.refresh();
-        assert!(file_bytes() >= Some(4 << 20));
     }
 
     #[test]
@@ -436,8 +362,7 @@ mod tests {
 
     #[test]
     fn allowance_for_a_full_follower_is_not_renewed_by_the_own_disk() {
-        let folder = tempfile::tempdir().unwrap();
-        let space = in_folder(folder.path());
+        let space = with_free_mib(1_000);
         let overwrite = [Charge { kind: ChargeKind::Value(b"row"), bytes: 1 << 20 }];
         let take = || {
             space.refresh();

@@ -10,6 +10,7 @@
 
 use super::records::RecordBatch;
 use super::{Log, LogError, ShardWrite};
+use crate::disk::margin::NO_SPACE_RETRY;
 use crate::yielding;
 use parking_lot::{Condvar, Mutex};
 #[cfg(debug_assertions)]
@@ -21,9 +22,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
-
-/// Interval at which a write is retried while the disk is full.
-const NO_SPACE_RETRY: Duration = Duration::from_millis(500);
 
 /// Maximum number of buffers kept for reuse, and the maximum capacity of each in bytes.
 const SPARES_MAX: usize = 4;

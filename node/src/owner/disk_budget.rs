@@ -3,7 +3,7 @@
 //! Above the budget, shards neither propose nor apply entries until a flush has ended. So deletes cannot outrun the flush
 //! that frees their space, not even when a start applies the log again.
 //!
-//! One large entry, or another program that takes the margin, can still leave a memtable that does not fit. Its shard is
+//! One large entry, or another program that fills the disk, can still leave a memtable that does not fit. Its shard is
 //! *stalled*: the rows stay in memory, where deletes can remove them, and the budget does not apply to it.
 
 use super::disk_state::{RefusedEntries, SentEntries, Stalls};
@@ -66,12 +66,12 @@ impl Owner {
         self.share.of(bytes_max) as isize - self.active_bytes.saturating_sub(self.stalls.bytes) as isize
     }
 
-    /// Keeps the space for a flush of the memtables from other programs.
-    pub(super) fn widen_margin(&mut self) {
-        let added = self.memory_bytes().saturating_sub(self.memory_bytes_peak);
-        if added > 0 {
-            self.memory_bytes_peak += added;
-            self.shared.space.widen_margin(FLUSHED_FACTOR * added as u64);
+    /// Reports the space of a flush of the memtables, which the margin keeps from other programs.
+    pub(super) fn report_unflushed(&mut self) {
+        let bytes = FLUSHED_FACTOR * self.memory_bytes() as u64;
+        let before = std::mem::replace(&mut self.reported_flush_bytes, bytes);
+        if bytes != before {
+            self.shared.space.count_unflushed(before, bytes);
         }
     }
 

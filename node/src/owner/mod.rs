@@ -124,8 +124,8 @@ pub struct Owner {
     ticks: TickState,
     /// Bytes of active memtables.
     active_bytes: usize,
-    /// The most bytes that active and sealed memtables have had together.
-    memory_bytes_peak: usize,
+    /// See [`Owner::report_unflushed`].
+    reported_flush_bytes: u64,
     /// Bytes of sealed memtables, which are being flushed.
     sealed_bytes: usize,
     /// Bytes of entries applied since the owner started.
@@ -178,7 +178,7 @@ impl Owner {
             tokens: 0,
             ticks: TickState::default(),
             active_bytes: 0,
-            memory_bytes_peak: 0,
+            reported_flush_bytes: 0,
             sealed_bytes: 0,
             applied_bytes: 0,
             share,
@@ -530,7 +530,7 @@ impl Owner {
         }
         self.dirty = dirty;
         self.active_bytes = self.active_bytes.saturating_add_signed(round.table_growth);
-        self.widen_margin();
+        self.report_unflushed();
         self.throttle.count_own(round.own_growth);
         self.applied_bytes = round.applied_bytes;
         self.shared.budgets.add_changes(round.history.written - changes_before);

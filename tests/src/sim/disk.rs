@@ -390,11 +390,10 @@ impl DataDir for SimDisk {
         self.0.state.lock().margin_bytes
     }
 
-    fn allocate_margin(&self, bytes: u64) -> io::Result<()> {
+    fn extend_margin(&self, bytes: u64) -> io::Result<()> {
         let mut state = self.0.state.lock();
-        let added = bytes - state.margin_bytes;
-        state.check_space(added)?;
-        state.margin_bytes = bytes;
+        state.check_space(bytes)?;
+        state.margin_bytes += bytes;
         Ok(())
     }
 

@@ -3,13 +3,12 @@
 use super::policy::{Task, Urgency};
 use super::upkeep::StepPages;
 use super::{FlusherThread, sleep};
+use crate::disk::margin::NO_SPACE_RETRY;
 use crate::disk::space::{FlushStall, Purpose, Reservation};
 use crate::rows::store::StoreError;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Interval at which a write retries while the disk is full.
-const NO_SPACE_RETRY: Duration = Duration::from_millis(500);
 /// Interval and number of the checks in one wait for the end of old read snapshots.
 const PINNED_CHECK_EVERY: Duration = Duration::from_millis(1);
 const PINNED_CHECKS: u32 = 50;

@@ -179,7 +179,7 @@ impl FlusherThread {
         };
         self.space.set_freeing(policy::is_freeing(&state));
         let (task, urgency) = policy::decide(&state)?;
-        let edge_bytes = self.space.bytes_beside_margin().saturating_sub(bytes) / 2; // the log continues to grow
+        let edge_bytes = self.space.last_free_bytes().saturating_sub(bytes) / 2; // the log continues to grow
         Some(PlannedStep { task, urgency, space: StepSpace { disk_bytes, edge_bytes }, reservation })
     }
 

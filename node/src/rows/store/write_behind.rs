@@ -8,6 +8,7 @@
 //! After a crash, each write since the last sync may be complete, partial or missing, as with any file. Pages that are read from the file
 //! are compared with their [`PageChecksums`].
 
+use crate::disk::margin::NO_SPACE_RETRY;
 use crate::disk::redb_space::RedbSpace;
 use crate::disk::{Allocation, DiskFile, UNSYNCED_BYTES_MAX};
 use crate::log::is_no_space;
@@ -19,15 +20,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 /// Number of buffered pages at which [`WriteBehind::make_room`] writes them to the file.
 const PENDING_MAX: usize = 2_048;
 /// Maximum number of pages that are written between two syncs.
 const PAGES_PER_SYNC: usize = UNSYNCED_BYTES_MAX as usize / PAGE_BYTES;
-
-/// Interval at which a write retries while the disk is full.
-const NO_SPACE_RETRY: Duration = Duration::from_millis(500);
 
 /// Called with the error when the file cannot be read.
 pub type OnUnreadable = Arc<dyn Fn(&io::Error) + Send + Sync>;
