@@ -1,13 +1,14 @@
 //! The file `margin`, which keeps the space that deletes need from other programs.
 //!
-//! The [ledger](super::space) does not count it as free, so no work of the node depends on it. It is removed only when
+//! The [ledger](super::space) does not count it as free, so no work of the node depends on it. It is released only when
 //! the node is stuck, and the free space has stopped falling: a program that is still filling the disk would take it.
+//! Even then it goes half at a time, because XFS lets that program wait for seconds before it gets its error.
 
 use super::space::{DiskSpace, Purpose};
 use std::io::ErrorKind;
 use std::time::Duration;
 
-/// Interval at which writes to a full disk are retried. The file is removed in time for the second retry.
+/// Interval at which writes to a full disk are retried. Each releases a part of the file.
 pub const NO_SPACE_RETRY: Duration = Duration::from_millis(500);
 /// The least step by which the file grows.
 const STEP_BYTES_MIN: u64 = 2 << 20;
@@ -31,7 +32,10 @@ impl Margin {
         let before = space.data_dir.margin_bytes();
         if is_log_stuck || space.has_stalled_flush() || space.bytes_beyond_deletes() == 0 {
             match self.stuck.filter(|(_, free_before)| free >= *free_before) {
-                Some((since, _)) if before > 0 && now >= since + NO_SPACE_RETRY => space.data_dir.shrink_margin(0),
+                Some((since, _)) if before > 0 && now >= since + NO_SPACE_RETRY => {
+                    space.data_dir.shrink_margin(if before > 2 * STEP_BYTES_MIN { before / 2 } else { 0 });
+                    self.stuck = None;
+                }
                 Some(_) => {}
                 None => self.stuck = Some((now, free)),
             }
@@ -100,10 +104,10 @@ mod tests {
         space.count_unflushed(20 * MIB, 5 * MIB);
         assert_eq!([mib_after(1_000 * MIB, 2), mib_after(3 * MIB, 3)], [24, 8], "it keeps what the memtables need");
         assert_eq!([mib_after(2 * MIB, 1_000), mib_after(MIB, 2_000), mib_after(0, 3_000)], [8; 3]);
-        assert_eq!([mib_after(0, 3_499), mib_after(0, 3_500)], [8, 0]);
+        assert_eq!([3_499, 3_500, 3_550, 4_050].map(|at_ms| mib_after(0, at_ms)), [8, 4, 4, 0]);
 
         space.set_free_bytes(17 * MIB);
         assert!(space.is_full(), "puts wait for the file");
-        assert_eq!(mib_after(1_000 * MIB, 4_000), 8);
+        assert_eq!(mib_after(1_000 * MIB, 5_000), 8);
     }
 }

@@ -19,7 +19,6 @@ use shkv_proto::message::LATENCY_BOUNDS_US;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -305,7 +304,7 @@ async fn run_simulated(
             continue;
         }
         while host.log_stalls.load(Ordering::Relaxed) {
-            tokio::time::sleep(Duration::from_millis(1)).await;
+            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
         }
         let mut batch = WriteBatch::of(jobs);
         yielding::count_requests(if batch.records.is_of_one_shard() { 1 } else { 2 }, 0);
