@@ -2,14 +2,18 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads the clock and waits")]
 
-use crate::connection::{Connection, InProcess, RequestOptions, SnapshotRead, Transport, keyspace_dropped};
+use crate::connection::{
+    Connection, InProcess, Request, RequestOptions, RequestTarget, Response, SnapshotRead, Transport, keyspace_dropped,
+};
 use shkv_net::local::{LocalBalancer, Process};
 use shkv_net::write_ids::WriteTicket;
-use shkv_proto::KeyspaceId;
 use shkv_proto::map::Part;
-use shkv_proto::message::{Admin, AdminDone, AdminOptions, Failure, NewShard, RefusalCode, awaiting_restore};
+use shkv_proto::message::{
+    Admin, AdminDone, AdminOptions, Failure, NewShard, RefusalCode, Restore, RestoreDone, RestoreStep, awaiting_restore,
+};
 use shkv_proto::route::Routes;
 use shkv_proto::tail::AdminTail;
+use shkv_proto::{KeyspaceId, Kind, codec};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -107,6 +111,17 @@ impl Store {
         }
         self.catch_up(options).await?;
         self.find_unless_awaited(name)
+    }
+
+    /// Returns whether a restore has closed the first shard of a keyspace. Other requests would wait for its end.
+    pub async fn is_being_restored(&self, keyspace: KeyspaceId, deadline: Instant) -> Result<bool, Failure> {
+        let Some(shard) = self.routes().map().shards_of(keyspace).next().map(|shard| shard.id) else {
+            return Ok(false);
+        };
+        let head = |_, _| codec::encode(&Restore { keyspace, moment: String::new(), step: RestoreStep::Query });
+        let request = Request::new(Kind::Restore, keyspace, RequestTarget::Shard(shard), &head);
+        let response: Response<RestoreDone> = self.call(&request, &RequestOptions::until(deadline)).await?;
+        Ok(response.head.restore.is_some())
     }
 
     /// Looks a keyspace up in the cached map. Never returns `None` while the cluster waits for its restore.

@@ -60,11 +60,11 @@ async fn no_client_sees_the_cluster_before_its_restore() {
         let reply = redis.command_line(line);
         assert!(reply.contains("TRYAGAIN") && reply.contains("waits for its restore"), "{line}: {reply}");
     }
-    // A flush that waited for its whole minute would erase the restored rows.
+    // A flush that waited would erase the restored rows.
     let began = std::time::Instant::now();
-    for reply in Redis::connect(&cluster).pipeline(&["FLUSHDB", "FLUSHALL", "DBSIZE"]) {
-        assert!(reply.starts_with("TRYAGAIN") && began.elapsed().as_secs() < 50, "{reply}");
-    }
+    let replies = Redis::connect(&cluster).pipeline(&["FLUSHDB", "FLUSHALL", "DBSIZE"]);
+    assert!(replies.iter().all(|reply| reply.starts_with("TRYAGAIN")) && began.elapsed().as_secs() < 50, "{replies:?}");
+    assert!(replies[..2].iter().all(|reply| reply.contains("closed for a restore")), "{replies:?}");
     let key = json!({"key": "aw=="});
     etcd(&cluster).json("POST", ETCD_RANGE, &key).await.expect(503);
     client.create_keyspace("new").shards(1).await.unwrap();

@@ -3,9 +3,9 @@
 #![expect(clippy::disallowed_methods, reason = "reads the clock: stops at the deadline")]
 
 use super::keys::visible;
-use crate::DATABASES;
-use crate::storage::names;
-use futures_util::future::{join_all, try_join_all};
+use crate::storage::names::{self, Resolved};
+use crate::{COMMAND_TIMEOUT, DATABASES};
+use futures_util::future::{join_all, try_join, try_join_all};
 use shkv_client::connection::{RequestOptions, add_failure};
 use shkv_client::store::Store;
 use shkv_proto::access::Caller;
@@ -25,7 +25,7 @@ const TINY_DELETED_KEYS_MAX: usize = 16;
 /// [`Failure::Unknown`] if any key may have been removed.
 pub(crate) async fn run(store: &Store, database: Option<usize>, options: &RequestOptions) -> Result<(), Failure> {
     let keyspaces = match database {
-        Some(database) => Vec::from_iter(names::confirm(store, (database, b""), options).await?),
+        Some(database) => Vec::from_iter(confirm_open(store, database, options).await?),
         // All names are looked up in one map. Otherwise a concurrent swap could let a keyspace be left out.
         None => {
             store.catch_up(options).await?;
@@ -33,7 +33,7 @@ pub(crate) async fn run(store: &Store, database: Option<usize>, options: &Reques
             let id_of = |database: usize| Some(routes.map().keyspace(DATABASES[database])?.id);
             // A database that is unavailable refuses the command before any is emptied.
             let existing = (0..DATABASES.len()).filter(|database| id_of(*database).is_some());
-            try_join_all(existing.map(|database| names::confirm(store, (database, b""), options))).await?;
+            try_join_all(existing.map(|database| confirm_open(store, database, options))).await?;
             (0..DATABASES.len()).filter_map(id_of).collect()
         }
     };
@@ -43,6 +43,20 @@ pub(crate) async fn run(store: &Store, database: Option<usize>, options: &Reques
         _ if !flush.has_removed.load(Ordering::Relaxed) => failure,
         _ => Failure::unknown(format!("some keys were removed, and others may remain: {failure}")),
     })
+}
+
+/// Returns the keyspace of a database. Fails at once during a restore: a flush that waited would erase its rows.
+async fn confirm_open(store: &Store, database: usize, options: &RequestOptions) -> Result<Option<KeyspaceId>, Failure> {
+    let refuse_restore = async {
+        let Some(keyspace) = Resolved::cached(store, database).and_then(|it| it.keyspace) else { return Ok(()) };
+        // The confirmation reports a shard that is unavailable.
+        match store.is_being_restored(keyspace, Instant::now() + COMMAND_TIMEOUT.get()).await {
+            Ok(true) => Err(Failure::Busy { retry_after_ms: 0, text: "the database is closed for a restore".into() }),
+            Ok(false) | Err(_) => Ok(()),
+        }
+    };
+    let ((), keyspace) = try_join(refuse_restore, names::confirm(store, (database, b""), options)).await?;
+    Ok(keyspace)
 }
 
 /// A command in progress.

@@ -233,7 +233,7 @@ impl<'a> Access<'a> {
         Ok(Some(transactions().map(|transaction| transaction.commands.len()).map(committed).collect()))
     }
 
-    /// Sends the command of each request as a `Change` of its own, all in one write. Returns a result for each.
+    /// Sends the command of each request as a separate `Change`, all in one write. Returns a result for each.
     pub(super) async fn change_each(&mut self, requests: &[Request]) -> Vec<Result<Option<Vec<Reply>>, Failure>> {
         let options = self.commit_options();
         let change = async |request: &Request| {

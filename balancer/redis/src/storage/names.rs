@@ -70,7 +70,7 @@ pub(crate) async fn resolve(store: &Store, database: usize, options: &RequestOpt
 /// Returns the keyspace that a database had at some moment during this call. It is for commands on all keys, which are not atomic, and
 /// stay with that keyspace if it is swapped later. Needs only the shard of `key`, which may be any bytes.
 ///
-/// That shard gets no more time than for any command. A flush that has waited for a restore would erase it.
+/// That shard gets no more time than for any command.
 pub(crate) async fn confirm(
     store: &Store,
     (database, key): (usize, &[u8]),
