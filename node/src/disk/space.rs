@@ -166,7 +166,7 @@ impl DiskSpace {
         match purpose {
             Purpose::Optional => with_kept_pages(self.reserve_bytes.saturating_mul(2)),
             Purpose::Grow => {
-                with_kept_pages(self.reserve_bytes).saturating_add(self.missing_margin.load(Ordering::Relaxed))
+                with_kept_pages(self.reserve_bytes.saturating_add(self.missing_margin.load(Ordering::Relaxed)))
             }
             Purpose::Copy => own / 2,
             Purpose::Maintain => MARGIN_BYTES_MIN.clamp(own / 4, own / 2),
@@ -349,6 +349,16 @@ mod tests {
         assert!(space.reserve(Purpose::Free, u64::MAX).is_some());
         drop(flush);
         assert!(space.reserve(Purpose::Optional, 44 << 20).is_some());
+    }
+
+    #[test]
+    fn free_pages_of_the_file_admit_puts_without_a_margin() {
+        let space = with_free_mib(70);
+        space.set_missing_margin(32 << 20);
+        assert!(space.is_full());
+        // The free space of this disk never grows by deletes, so the margin would never return.
+        space.redb_space().record_kept(100 << 20);
+        assert!(!space.is_full());
     }
 
     #[test]
