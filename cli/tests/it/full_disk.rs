@@ -193,7 +193,7 @@ async fn delete_during_move_to_small_disk(retained_log: &str, has_arrived: fn(u6
     load(&client, Rows { count: 20_000, value_bytes: 3_000, ttl: None }).await;
     let folder = data.path().join("disk");
     let disk = SmallDisk::mount(&folder);
-    disk.fill((RESERVE_MIB + RESERVE_MIB / 4 + 8) << 20); // the node first takes its margin
+    disk.fill((RESERVE_MIB + 8) << 20);
     let line = format!(
         "node --name small --data {}/data --listen 127.0.0.1:0 --join {} --log-segment-bytes 1MiB \
          --disk-reserve-bytes {RESERVE_MIB}MiB",

@@ -1,8 +1,8 @@
 //! The file `margin`, which keeps the space that deletes need from other programs.
 //!
-//! The [ledger](super::space) does not count it as free, so no work of the node depends on it. It is released only when
-//! the node is stuck, and the free space has stopped falling: a program that is still filling the disk would take it.
-//! Even then it goes half at a time, because XFS lets that program wait for seconds before it gets its error.
+//! It is a part of the reserve, so it costs puts no space. But the [ledger](super::space) lets no work reserve it. It is
+//! released only when the node is stuck, and the free space has stopped falling: a program that is still filling the disk
+//! would take it. Even then it goes half at a time, because XFS lets that program wait for seconds before its error.
 
 use super::space::{DiskSpace, Purpose};
 use std::io::ErrorKind;
@@ -44,10 +44,10 @@ impl Margin {
             self.resize(space, before, step);
         }
         let held = space.data_dir.margin_bytes();
-        space.set_missing_margin(if self.has_failed { 0 } else { step.saturating_sub(held) });
         if held != before {
             space.refresh();
         }
+        space.record_margin_file(held);
     }
 
     /// Gives the file room for a flush of the memtables, before which deletes free nothing. It shrinks only on a small
@@ -56,11 +56,14 @@ impl Margin {
         let with_deletes = |bytes: u64| (bytes + step / 2).next_multiple_of(step);
         let mut free = space.last_free_bytes();
         let needed = with_deletes(space.unflushed_bytes_max());
-        let bytes_max = needed.max(with_deletes(free / FREE_SPACE_DIVISOR));
+        // On a full disk, compactions and renewals need what the memtables do not.
+        let spare = if space.is_full() { 0 } else { free / FREE_SPACE_DIVISOR };
+        let bytes_max = needed.max(with_deletes(spare));
         if held > bytes_max {
             return space.data_dir.shrink_margin(bytes_max);
         }
-        while held < needed && free >= space.floor_bytes(Purpose::Copy) + step && !self.has_failed {
+        // The file shares with puts what is above the floor of copies.
+        while held < needed && free >= space.floor_bytes(Purpose::Copy) + held + step && !self.has_failed {
             match space.data_dir.extend_margin(step) {
                 Ok(()) => {}
                 Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => return,
@@ -106,8 +109,8 @@ mod tests {
         assert_eq!([mib_after(2 * MIB, 1_000), mib_after(MIB, 2_000), mib_after(0, 3_000)], [8; 3]);
         assert_eq!([3_499, 3_500, 3_550, 4_050].map(|at_ms| mib_after(0, at_ms)), [8, 4, 4, 0]);
 
-        space.set_free_bytes(17 * MIB);
-        assert!(space.is_full(), "puts wait for the file");
-        assert_eq!(mib_after(1_000 * MIB, 5_000), 8);
+        assert_eq!(mib_after(15 * MIB, 5_000), 4, "it returns before the reserve of 16 MiB does");
+        space.set_free_bytes(12 * MIB);
+        assert!(!space.is_full(), "it is a part of the reserve");
     }
 }

@@ -61,8 +61,8 @@ pub struct DiskSpace {
     redb: Arc<RedbSpace>,
     free: AtomicU64,
     reserved: AtomicU64,
-    /// Bytes that the [margin](super::margin) lacks. Puts leave them, too.
-    missing_margin: AtomicU64,
+    /// The size of the file [`margin`](super::margin), which is a part of the reserve.
+    margin_file: AtomicU64,
     /// The most bytes that a flush of all memtables can write.
     unflushed: AtomicU64,
     stalls: AtomicU64,
@@ -142,7 +142,7 @@ impl DiskSpace {
             redb,
             free: AtomicU64::new(u64::MAX),
             reserved: AtomicU64::new(0),
-            missing_margin: AtomicU64::new(0),
+            margin_file: AtomicU64::new(0),
             unflushed: AtomicU64::new(0),
             stalls: AtomicU64::new(0),
             allowance: Mutex::default(),
@@ -162,12 +162,11 @@ impl DiskSpace {
     pub(super) fn floor_bytes(&self, purpose: Purpose) -> u64 {
         let own = self.own_reserve_bytes();
         // Pages that the file system cannot take back still take new rows, but neither the log nor every size of row.
-        let with_kept_pages = |floor: u64| floor.saturating_sub(self.redb.kept_bytes()).max(own / 2);
+        let held = self.redb.kept_bytes() + self.margin_file.load(Ordering::Relaxed);
+        let beside_held = |floor: u64| floor.saturating_sub(held).max(own / 2);
         match purpose {
-            Purpose::Optional => with_kept_pages(self.reserve_bytes.saturating_mul(2)),
-            Purpose::Grow => {
-                with_kept_pages(self.reserve_bytes.saturating_add(self.missing_margin.load(Ordering::Relaxed)))
-            }
+            Purpose::Optional => beside_held(self.reserve_bytes.saturating_mul(2)),
+            Purpose::Grow => beside_held(self.reserve_bytes),
             Purpose::Copy => own / 2,
             Purpose::Maintain => MARGIN_BYTES_MIN.clamp(own / 4, own / 2),
             Purpose::Flush => (COMMITS_BYTES + self.redb.disk_bytes() / FILE_BYTES_PER_COMMITS_BYTE).min(own / 4),
@@ -217,8 +216,8 @@ impl DiskSpace {
         self.stalls.load(Ordering::Relaxed) > 0
     }
 
-    pub(super) fn set_missing_margin(&self, bytes: u64) {
-        self.missing_margin.store(bytes, Ordering::Relaxed);
+    pub(super) fn record_margin_file(&self, bytes: u64) {
+        self.margin_file.store(bytes, Ordering::Relaxed);
     }
 
     /// Replaces an owner's part of the bytes that a flush of all memtables can write.
@@ -352,13 +351,17 @@ mod tests {
     }
 
     #[test]
-    fn free_pages_of_the_file_admit_puts_without_a_margin() {
-        let space = with_free_mib(70);
-        space.set_missing_margin(32 << 20);
-        assert!(space.is_full());
-        // The free space of this disk never grows by deletes, so the margin would never return.
-        space.redb_space().record_kept(100 << 20);
-        assert!(!space.is_full());
+    fn margin_and_kept_pages_count_for_half_of_the_reserve() {
+        let is_full = |free_mib, margin_mib: u64, kept_mib: u64| {
+            let space = with_free_mib(free_mib);
+            space.record_margin_file(margin_mib << 20);
+            space.redb_space().record_kept(kept_mib << 20);
+            space.is_full()
+        };
+        assert!(is_full(95, 32, 0) && !is_full(96, 32, 0));
+        // On Btrfs there is no file, and deletes do not raise the free space.
+        assert!(is_full(70, 0, 0) && !is_full(70, 0, 58));
+        assert!(is_full(63, 500, 500));
     }
 
     #[test]
