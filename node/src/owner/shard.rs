@@ -138,8 +138,8 @@ pub struct Shard {
     in_flight: VecDeque<InFlightEntry>,
     /// Whether the last proposed entry must be applied before the next one is built.
     has_barrier: bool,
-    /// Number of entries of small writes that may still precede the next large write, even without memory.
-    passing_entries: u8,
+    /// Bytes of small writes that may still precede the next large write, even without memory.
+    passing_bytes: usize,
     lock_queue: lock_queue::LockQueue,
     lock_watch: lock_watch::LockWatch,
     /// The rules by which the next entry is applied.
@@ -215,7 +215,7 @@ impl Shard {
             queued_bytes: 0,
             in_flight: VecDeque::new(),
             has_barrier: false,
-            passing_entries: 0,
+            passing_bytes: 0,
             lock_queue: lock_queue::LockQueue::default(),
             lock_watch: lock_watch::LockWatch::default(),
             rules,

@@ -18,11 +18,9 @@ use std::collections::VecDeque;
 const ENTRIES_IN_FLIGHT: usize = 16;
 /// No entry follows once those in flight have this fraction of what the disk allows the memtables to grow.
 const DISK_BUDGET_DIVISOR: isize = 8;
-/// Size of a value from which small writes may pass it.
+/// Size of a value from which small writes may pass it. As many bytes of them need no memory after it: it may have
+/// overdrawn the memory by seconds of flushing, for which the renewal of a lock cannot wait.
 const LARGE_BYTES_MIN: usize = 256 << 10;
-/// Number of entries of small writes that need no memory after a large write. That one may have overdrawn the memory by
-/// seconds of flushing, for which the renewal of a lock cannot wait.
-const PASSING_ENTRIES_MAX: u8 = 16;
 
 impl Shard {
     /// Returns whether the next entry may be proposed now.
@@ -52,7 +50,7 @@ impl Shard {
 
     /// Returns whether small writes can be proposed without memory.
     pub(in crate::owner) fn lets_small_writes_pass(&self) -> bool {
-        self.passing_entries > 0
+        self.passing_bytes > 0
     }
 
     /// Proposes the queued writes in as few entries as their size limit allows.
@@ -69,7 +67,6 @@ impl Shard {
             if !round.has_memory && !is_passing {
                 return;
             }
-            self.passing_entries -= u8::from(is_passing);
             let entry_builder = &mut round.entry_builder;
             entry_builder.begin(self.log_time(round.now));
             let mut waiters = Waiters::with_capacity(self.queue.len().min(1024));
@@ -116,9 +113,8 @@ impl Shard {
                     entry_builder.add(job.kind, &job.head, &job.tail);
                 }
                 self.has_barrier |= job.kind.is_barrier();
-                if is_large(job) {
-                    self.passing_entries = PASSING_ENTRIES_MAX;
-                }
+                self.passing_bytes =
+                    if is_large(job) { LARGE_BYTES_MIN } else { self.passing_bytes.saturating_sub(bytes) };
                 self.queued_bytes -= bytes;
                 waiters.extend(self.queue.pop_front().map(|job| {
                     let was_locked = job.waiter.proposed.is_some();
@@ -128,7 +124,7 @@ impl Shard {
             self.propose_entry(waiters, round);
             // In the same round, the small writes would wait for the large one's sync. It follows in the next.
             if is_passing && round.has_memory && self.queue.front().is_some_and(is_large) {
-                self.passing_entries = 0;
+                self.passing_bytes = 0;
                 return self.block_writes(round);
             }
         }
@@ -168,7 +164,7 @@ fn is_large(job: &WriteJob) -> bool {
 }
 
 /// Moves the small writes of other rows before the large writes at the front. They would otherwise wait until those are
-/// applied. Only [a few entries](PASSING_ENTRIES_MAX) precede the first large one, so it does not starve.
+/// applied. Once there is memory, only one more entry precedes the first large one, so it does not starve.
 fn let_small_writes_pass(queue: &mut VecDeque<WriteJob>) {
     if !queue.front().is_some_and(is_large) {
         return;

@@ -110,8 +110,10 @@ fn small_writes_do_not_wait_for_the_memory_of_large_ones() {
     assert_eq!(left_after("a", false), "a", "small writes alone are throttled");
     assert_eq!(left_after("B", true), "");
     assert_eq!(left_after("CDe", false), "CD");
+    assert!((0..100).all(|_| left_after("e", false) == "CD"), "a busy client uses up the share of a lock");
     assert_eq!(left_after("f", true), "CD", "it would wait for the sync of the large one");
     assert_eq!(left_after("g", true), "D", "a large one does not starve");
+    assert!((0..100).any(|_| left_after(&"h".repeat(1_000), false).len() > 1), "their memory has no bound");
 }
 
 #[test]
