@@ -61,6 +61,25 @@ async fn refused_upload_is_not_retried_without_time_to_send_it() {
 }
 
 #[tokio::test]
+async fn slow_write_at_a_node_that_responds_is_sent_once() {
+    let (fake, addr) = Fake::start(1, true).await;
+    let client = Client::connect([addr]).await.unwrap();
+    client.put("other", "v").await.unwrap();
+    fake.holds_writes.store(true, Ordering::SeqCst);
+    let read_meanwhile = async {
+        let began = std::time::Instant::now();
+        while began.elapsed() < Duration::from_millis(2_500) {
+            client.get("other").await.unwrap();
+        }
+        fake.holds_writes.store(false, Ordering::SeqCst);
+        client.get("other").await.unwrap();
+    };
+    let (written, ()) = tokio::join!(client.put("k", "v").deadline(Duration::from_secs(120)), read_meanwhile);
+    written.unwrap();
+    assert_eq!(fake.ids.lock().len(), 2);
+}
+
+#[tokio::test]
 async fn delete_range_continues_after_a_failure() {
     let (fake, addr) = Fake::start(4, true).await;
     let client = Client::connect([addr]).await.unwrap();

@@ -8,7 +8,7 @@ use crate::inner::Inner;
 use crate::token::Consistency;
 use crate::view::{Peer, View};
 use shkv_net::call::{Attempt, AttemptError, Span};
-use shkv_net::link::{CallError, Link, LinkError, done_or_failure};
+use shkv_net::link::{CallError, Link, LinkError, done_or_failure, is_prompt};
 use shkv_proto::frame::{Frame, Kind};
 use shkv_proto::ids::ShardId;
 use shkv_proto::map::ShardInfo;
@@ -17,8 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Maximum timeouts of the first two attempts. A node that loses power or its network does not close its connections, so only a timeout
-/// detects the failure. The other replicas elect a new leader within this time.
+/// Maximum timeouts of the first two attempts, where the link does not detect silence. A server that loses power or its
+/// network does not close its connections. The other replicas elect a new leader within this time.
 const FIRST_ATTEMPTS_MAX: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(4)];
 /// Maximum timeout of the third attempt; it doubles with each further attempt. Transferring a large value over a slow connection can take
 /// this long.
@@ -71,8 +71,11 @@ pub(super) async fn attempt(
         AttemptTarget::Seed(link) => (link, 0),
     };
     let mut until = attempt_deadline(deadline, now);
-    if !matches!(request.kind, Kind::Changes | Kind::TakeSnapshot) {
-        until = until.min(now + attempt_max(next.number)); // the others wait on the server until their own timeout
+    // A node that is not silent is slow at worst, and a retry would start again at the end of its queue.
+    let detects_silence = matches!(target, AttemptTarget::Node(_)) && is_prompt(&frame);
+    let waits_at_server = matches!(request.kind, Kind::Changes | Kind::TakeSnapshot);
+    if !detects_silence && !waits_at_server {
+        until = until.min(now + attempt_max(next.number));
     }
     let transfer_time = TIME_PER_MIB * (request.tail.len() >> 20) as u32;
     until = deadline.min(until + transfer_time);

@@ -51,6 +51,8 @@ pub struct Fake {
     pub refuses_writes: AtomicBool,
     /// Whether writes fail as busy.
     pub is_busy: AtomicBool,
+    /// Whether the responses to writes wait, until a request arrives without this flag.
+    pub holds_writes: AtomicBool,
     /// Whether requests for merged pages are refused.
     pub refuses_merge: AtomicBool,
     /// Number of merged pages.
@@ -111,6 +113,7 @@ impl Fake {
             abort_next: AtomicU32::new(0),
             refuses_writes: AtomicBool::new(false),
             is_busy: AtomicBool::new(false),
+            holds_writes: AtomicBool::new(false),
             refuses_merge: AtomicBool::new(false),
             merged: AtomicU32::new(0),
             ids: Mutex::default(),
@@ -182,6 +185,7 @@ impl Fake {
         let writing = outbox.clone();
         tokio::spawn(async move { writing.write_to(&mut writer).await });
         let mut frames = Vec::new();
+        let mut held = Vec::new();
         let mut closed = pin!(self.closed(role));
         loop {
             tokio::select! {
@@ -211,7 +215,12 @@ impl Fake {
                     Ok((head, tail)) => (Kind::Done, head, tail),
                     Err(failure) => (Kind::Failed, codec::encode(&failure).unwrap(), Bytes::new()),
                 };
-                outbox.push(&Frame::new(frame.header.answer(kind), head, tail));
+                let response = Frame::new(frame.header.answer(kind), head, tail);
+                match self.holds_writes.load(Ordering::SeqCst) {
+                    true if write => held.push(response),
+                    true => outbox.push(&response),
+                    false => held.drain(..).chain([response]).for_each(|response| outbox.push(&response)),
+                }
             }
         }
         outbox.close();

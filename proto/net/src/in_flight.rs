@@ -16,7 +16,13 @@ pub(super) const SILENT_SWEEPS_MAX: u64 = (SILENCE_MAX.as_millis() / SWEEP_EVERY
 /// Number of sweeps for which a request waits for a node that is already silent.
 pub(super) const PROBE_SWEEPS: u64 = 10;
 /// Maximum tail length of a request that fails early if the node is silent. A larger request may take longer to transmit.
-pub(super) const PROMPT_BYTES_MAX: usize = 64 << 10;
+const PROMPT_BYTES_MAX: usize = 64 << 10;
+
+/// Returns whether a link fails the request before its deadline if the node is silent.
+#[must_use]
+pub fn is_prompt(request: &Frame) -> bool {
+    request.header.kind.is_prompt() && request.tail.len() <= PROMPT_BYTES_MAX
+}
 
 /// Result of a request.
 pub(super) type CallResult = Result<Frame, LinkError>;

@@ -17,9 +17,8 @@ use crate::cork::is_corked;
 use crate::direct::{self, DirectRead, DirectReads};
 use crate::distance;
 use crate::flow_control::FlowControl;
-use crate::in_flight::{
-    CallResult, PROBE_SWEEPS, PROMPT_BYTES_MAX, Pending, PendingRequests, SILENCE_MAX, SWEEP_EVERY, Waiter,
-};
+pub use crate::in_flight::is_prompt;
+use crate::in_flight::{CallResult, PROBE_SWEEPS, Pending, PendingRequests, SILENCE_MAX, SWEEP_EVERY, Waiter};
 pub use crate::link_error::{CallError, LinkError, Loss};
 use crate::outbox::{Outbox, SharedStream, WRITE_BYTES_MIN};
 pub use crate::peer_silence::PeerSilence;
@@ -458,12 +457,8 @@ impl LinkShared {
         let remaining_ms = deadline.saturating_duration_since(now).as_millis();
         frame.header.deadline_ms = remaining_ms.clamp(1, u128::from(DEADLINE_MS_MAX)) as u32;
         let sent_after = state.pending.sweeps;
-        frame.header.request = state.pending.add(Pending {
-            deadline,
-            is_prompt: frame.header.kind.is_prompt() && frame.tail.len() <= PROMPT_BYTES_MAX,
-            sent_after,
-            waiter,
-        });
+        frame.header.request =
+            state.pending.add(Pending { deadline, is_prompt: is_prompt(&frame), sent_after, waiter });
         if !std::mem::replace(&mut state.is_swept, true) {
             self.sweep.notify_one();
         }
