@@ -162,11 +162,12 @@ impl DiskSpace {
     pub(super) fn floor_bytes(&self, purpose: Purpose) -> u64 {
         let own = self.own_reserve_bytes();
         // Pages that the file system cannot take back still take new rows, but neither the log nor every size of row.
-        let held = self.redb.kept_bytes() + self.margin_file.load(Ordering::Relaxed);
-        let beside_held = |floor: u64| floor.saturating_sub(held).max(own / 2);
+        let with_kept_pages = |floor: u64| floor.saturating_sub(self.redb.kept_bytes()).max(own / 2);
         match purpose {
-            Purpose::Optional => beside_held(self.reserve_bytes.saturating_mul(2)),
-            Purpose::Grow => beside_held(self.reserve_bytes),
+            Purpose::Optional => with_kept_pages(self.reserve_bytes.saturating_mul(2)),
+            Purpose::Grow => {
+                with_kept_pages(self.reserve_bytes.saturating_sub(self.margin_file.load(Ordering::Relaxed)))
+            }
             Purpose::Copy => own / 2,
             Purpose::Maintain => MARGIN_BYTES_MIN.clamp(own / 4, own / 2),
             Purpose::Flush => (COMMITS_BYTES + self.redb.disk_bytes() / FILE_BYTES_PER_COMMITS_BYTE).min(own / 4),
