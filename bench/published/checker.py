@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import TypeVar
 
 import pages
-from checker_clients import CLIENTS, ERRORS, KEY_PREFIX, Client, Item, Kind, Mode, timeouts
+from checker_clients import CLIENTS, ERRORS, KEY_PREFIX, Client, Item, Kind, Mode, routes, timeouts
 from checker_clusters import EVENT_FLAGS, ShkvTarget, Target, ValkeyCluster, ValkeySentinel
 from checker_counts import Call, Fault, Finding, Write, check
 from checker_observers import LISTED_KEYS, LISTED_PREFIX, Listener
@@ -70,13 +70,14 @@ def describe(reply: object) -> str | None:
 
 def timed(function: Callable[[], T]) -> tuple[Call, T | Exception]:
     timeouts.count = 0
+    routes.is_split = False
     began_s = time.time()
     result: T | Exception
     try:
         result = function()
     except ERRORS as error:
         result = error
-    return Call(began_s, time.time(), timeouts.count + sum(it >= began_s for it in kills_s)), result
+    return Call(began_s, time.time(), timeouts.count + sum(it >= began_s for it in kills_s), routes.is_split), result
 
 
 def spawn(function: Callable[[], None]) -> Future[None]:

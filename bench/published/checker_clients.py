@@ -77,6 +77,38 @@ def count_timeouts_of_redis_py() -> None:
 count_timeouts_of_redis_py()
 
 
+class Routes(threading.local):
+    """The members to which redis-py has assigned the keys of the current thread's pipeline."""
+
+    def __init__(self) -> None:
+        self.members: dict[object, object] = {}
+        # Whether one key went to two members. No server can keep the order of its commands then.
+        self.is_split = False
+
+
+routes = Routes()
+
+
+def observe_routes_of_redis_py() -> None:
+    """It looks up the slot of each command separately, while other threads can change its table."""
+    append = redis.cluster.NodeCommands.append
+    write = redis.cluster.NodeCommands.write
+
+    def observed_append(member: Any, command: Any) -> None:
+        routes.is_split |= routes.members.setdefault(command.args[1], member) is not member
+        append(member, command)
+
+    def observed_write(member: Any) -> None:
+        routes.members.clear()
+        write(member)
+
+    redis.cluster.NodeCommands.append = observed_append
+    redis.cluster.NodeCommands.write = observed_write
+
+
+observe_routes_of_redis_py()
+
+
 class Client:
     """An adapter for one library. Its calls raise only `ERRORS`."""
 

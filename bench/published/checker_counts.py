@@ -30,6 +30,8 @@ class Call:
     ended_s: float
     # How often the client's own timeout passed, or a member was killed.
     timeouts: int = 0
+    # Whether the client sent the writes of one key to two members at once.
+    is_split: bool = False
 
 
 class Write(NamedTuple):
@@ -41,7 +43,7 @@ class Write(NamedTuple):
 class Finding(NamedTuple):
     fault: Fault
     write: Write
-    # A timeout of the client explains it.
+    # A timeout of the client explains it, or a pipeline that the client has split.
     is_excused: bool
 
 
@@ -76,6 +78,6 @@ def check(writes: Sequence[Write], found: Sequence[Sequence[int]], pop_timeouts:
         if effects > 1:
             yield Finding(Fault.DOUBLED, write, is_excused=effects <= 1 + timeouts)
         if write.number in late:
-            yield Finding(Fault.REORDERED, write, is_excused=timeouts > 0)
+            yield Finding(Fault.REORDERED, write, is_excused=timeouts > 0 or write.call.is_split)
         if effects > 0 and write.error is not None:
             yield Finding(Fault.UNANSWERED, write, is_excused=timeouts > 0)

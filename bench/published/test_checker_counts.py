@@ -33,6 +33,11 @@ class Counts(unittest.TestCase):
         self.assertEqual(faults([2, 0, 1]), ["0 reordered", "1 reordered"])
         self.assertEqual(faults([2, 0, 1], timeouts=1), ["0 reordered", "1 reordered, excused"])
 
+    def test_split_pipeline_excuses_only_its_order(self) -> None:
+        writes = [Write(number, Call(0, 1, is_split=True)) for number in range(3)]
+        findings = [(it.fault, it.is_excused) for it in check(writes, [[1, 0, 1]])]
+        self.assertEqual(findings, [("reordered", True), ("doubled", False), ("lost", False)])
+
     def test_failed_write_must_have_no_effect(self) -> None:
         self.assertEqual(faults([0, 2], error="closed"), [])
         self.assertEqual(faults([0, 1, 2], error="closed"), ["1 unanswered"])
