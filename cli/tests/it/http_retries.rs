@@ -108,6 +108,25 @@ async fn repeated_http_write_gets_its_first_response() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn concurrent_repetitions_get_the_versions_of_all_shards() {
+    let (_data, cluster) = start(&["--nodes", "1", "--shards", "3"]);
+    for number in 0..40 {
+        // With the condition, a late repetition fails at a participant instead of reaching the decision.
+        let put = |prefix| json!({"op": "put", "key": format!("{prefix}{number}"), "value": "1", "if_absent": number % 2 == 0});
+        let body = json!(["a", "m", "z"].map(put)).to_string();
+        let key = number.to_string();
+        let headers = [("idempotency-key", key.as_str()), ("shkv-deadline-ms", "60000")];
+        let send = async |()| Http::new(cluster.http()).send("POST", "/v1/txn", &headers, body.as_bytes()).await;
+        let began = std::time::Instant::now();
+        let responses = join_all([(); 8].map(send)).await;
+        let incomplete = responses.iter().filter(|response| response.status != 200 || response.text().contains("null"));
+        let incomplete = Vec::from_iter(incomplete.map(Response::text));
+        // The attempt that commits waits only a second for its participants.
+        assert!(incomplete.len() <= usize::from(began.elapsed().as_secs() > 0), "{incomplete:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn watch_omits_records_of_idempotency_keys() {
     let (_data, cluster) = start(&["--nodes", "1", "--shards", "1"]);
     let mut events = cluster.client().await.watch(..).initial().events();

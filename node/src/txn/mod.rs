@@ -133,7 +133,7 @@ async fn coordinate(
     if !matches!(decision, Err(Failure::Unknown { .. })) {
         shared.txns.lock().remove(&txn);
     }
-    match decision {
+    let recorded = match decision {
         Ok((mut done, values, true)) => {
             debug_assert!(matches!(done.revisions[..], [(shard, _)] if shard == txn.shard), "{:?}", done.revisions);
             shared.steps.reach(Step::AfterDecide).await;
@@ -160,19 +160,22 @@ async fn coordinate(
             send_once(sender, Ok((done.clone(), values.clone())));
             coordinator.release(done.revisions[1..].to_vec()).await; // the first one is the deciding shard
             shared.steps.reach(Step::AfterRelease).await;
-            Ok((done, values))
+            return Ok((done, values));
         }
         Ok((done, values, false)) => {
             // The client has retried the batch, and another transaction has already applied it.
             coordinator.abort();
-            Ok((done, values))
+            (done, values)
         }
-        Err(failure @ Failure::Unknown { .. }) => Err(failure),
+        Err(failure @ Failure::Unknown { .. }) => return Err(failure),
         Err(failure) => {
             coordinator.abort();
-            record_refusal(shared, txn, &batch, defer_refusal(batch.id, failure)).await
+            record_refusal(shared, txn, &batch, defer_refusal(batch.id, failure)).await?
         }
-    }
+    };
+    // The record lacks the revisions of the participants until that other transaction has ended.
+    let complete = local_outcome(replica_view, &batch, deadline).await;
+    Ok(complete.and_then(Result::ok).unwrap_or(recorded))
 }
 
 /// Records that a condition of the batch did not hold, or that its rows refuse a batch with an idempotency key, and returns the
