@@ -1,8 +1,8 @@
 //! The file `margin`, which keeps the space that deletes need from other programs.
 //!
-//! It is a part of the reserve, so it costs puts no space. But the [ledger](super::space) lets no work reserve it. It is
-//! released only when the node is stuck, and the free space has stopped falling: a program that is still filling the disk
-//! would take it. Even then it goes half at a time, because XFS lets that program wait for seconds before its error.
+//! Its first step is a part of the reserve, but the [ledger](super::space) lets no work reserve it. It is released only
+//! when the node is stuck, and the free space has stopped falling: a program that is still filling the disk would take
+//! it. Even then it goes half at a time, because XFS lets that program wait for seconds before its error.
 
 use super::space::{DiskSpace, Purpose};
 use std::io::ErrorKind;
@@ -62,8 +62,9 @@ impl Margin {
         if held > bytes_max {
             return space.data_dir.shrink_margin(bytes_max);
         }
-        // The file shares with puts what is above the floor of copies.
-        while held < needed && free >= space.floor_bytes(Purpose::Copy) + held + step && !self.has_failed {
+        // The first step precedes puts. The others share the free space with them.
+        let floor = |held| space.floor_bytes(if held == 0 { Purpose::Copy } else { Purpose::Grow });
+        while held < needed && free >= floor(held).saturating_add(held + step) && !self.has_failed {
             match space.data_dir.extend_margin(step) {
                 Ok(()) => {}
                 Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => return,

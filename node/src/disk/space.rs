@@ -163,13 +163,14 @@ impl DiskSpace {
         let own = self.own_reserve_bytes();
         // Pages that the file system cannot take back still take new rows, but neither the log nor every size of row.
         let with_kept_pages = |floor: u64| floor.saturating_sub(self.redb.kept_bytes()).max(own / 2);
+        let margin = MARGIN_BYTES_MIN.clamp(own / 4, own / 2);
+        // Puts and copies gain the same, because a follower needs the gap between them for a snapshot of a full leader.
+        let preallocated = self.margin_file.load(Ordering::Relaxed).min(own / 2 - margin);
         match purpose {
             Purpose::Optional => with_kept_pages(self.reserve_bytes.saturating_mul(2)),
-            Purpose::Grow => {
-                with_kept_pages(self.reserve_bytes.saturating_sub(self.margin_file.load(Ordering::Relaxed)))
-            }
-            Purpose::Copy => own / 2,
-            Purpose::Maintain => MARGIN_BYTES_MIN.clamp(own / 4, own / 2),
+            Purpose::Grow => with_kept_pages(self.reserve_bytes - preallocated),
+            Purpose::Copy => own / 2 - preallocated,
+            Purpose::Maintain => margin,
             Purpose::Flush => (COMMITS_BYTES + self.redb.disk_bytes() / FILE_BYTES_PER_COMMITS_BYTE).min(own / 4),
             Purpose::Free => 0,
         }
@@ -352,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn margin_and_kept_pages_count_for_half_of_the_reserve() {
+    fn file_of_the_margin_is_a_part_of_the_reserve() {
         let is_full = |free_mib, margin_mib: u64, kept_mib: u64| {
             let space = with_free_mib(free_mib);
             space.record_margin_file(margin_mib << 20);
@@ -360,7 +361,8 @@ mod tests {
             space.is_full()
         };
         assert!(is_full(95, 32, 0) && !is_full(96, 32, 0));
-        // On Btrfs there is no file, and deletes do not raise the free space.
+        assert!(is_full(95, 500, 0), "the space for the memtables comes on top");
+        // Btrfs gets no margin, and deletes do not raise its free space.
         assert!(is_full(70, 0, 0) && !is_full(70, 0, 58));
         assert!(is_full(63, 500, 500));
     }
