@@ -218,6 +218,11 @@ impl DiskSpace {
         self.stalls.load(Ordering::Relaxed) > 0
     }
 
+    /// Returns whether the file of the margin has space left to release.
+    pub fn has_margin_file(&self) -> bool {
+        self.margin_file.load(Ordering::Relaxed) > 0
+    }
+
     pub(super) fn record_margin_file(&self, bytes: u64) {
         self.margin_file.store(bytes, Ordering::Relaxed);
     }

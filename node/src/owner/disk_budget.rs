@@ -4,7 +4,8 @@
 //! that frees their space, not even when a start applies the log again.
 //!
 //! One large entry, or another program that fills the disk, can still leave a memtable that does not fit. Its shard is
-//! *stalled*: the rows stay in memory, where deletes can remove them, and the budget does not apply to it.
+//! *stalled*: the rows stay in memory, where deletes can remove them, and once the margin is released, the budget
+//! does not apply to it.
 
 use super::disk_state::{RefusedEntries, SentEntries, Stalls};
 use super::{Owner, Shard};
@@ -77,7 +78,7 @@ impl Owner {
 
     /// Updates what is derived from the stalled shards.
     pub(super) fn update_stalls(&mut self) {
-        let Stalls { shards, bytes, has_events, report } = &mut self.stalls;
+        let Stalls { shards, bytes, has_events, report, .. } = &mut self.stalls;
         *bytes = 0;
         *has_events = false;
         shards.retain(|number| {

@@ -14,6 +14,9 @@ pub(super) struct Stalls {
     pub(super) bytes: usize,
     /// Whether one of them is an etcd keyspace.
     pub(super) has_events: bool,
+    /// Whether the last flush was tried beside a [margin](crate::disk::margin), which the stall releases. Until the next
+    /// one, deletes would only make the memtables outgrow that space, too.
+    pub(super) awaits_margin: bool,
     pub(super) report: Option<FlushStall>,
 }
 
@@ -35,6 +38,7 @@ impl Stalls {
         match self.shards.contains(&shard) {
             _ if shard == ShardId::SYSTEM.0 => isize::MAX,
             true if space.is_freeing() => isize::MIN, // its log would take the space of that work
+            true if self.awaits_margin => isize::MIN,
             true => isize::MAX,
             false => budget_bytes,
         }

@@ -217,6 +217,7 @@ impl Owner {
         let mut bytes = 0;
         let mut skipped = Vec::new();
         let mut reservations = Vec::new();
+        self.stalls.awaits_margin = self.shared.space.has_margin_file(); // first, so that its release counts as free
         self.shared.space.refresh();
         loop {
             let requested = self.flush_wanted.pop_first();

@@ -129,7 +129,7 @@ fn deletes_free_full_disks_in_all_circumstances() {
 
 #[test]
 fn deletes_free_disks_that_other_programs_have_filled() {
-    assert_directed_valid(directed::FILLED_BY_OTHERS, 2);
+    assert_directed_valid(directed::FILLED_BY_OTHERS, 5);
 }
 
 #[test]
