@@ -108,6 +108,7 @@ async fn repeated_http_write_gets_its_first_response() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[expect(clippy::disallowed_methods, reason = "reads the clock")]
 async fn concurrent_repetitions_get_the_versions_of_all_shards() {
     let (_data, cluster) = start(&["--nodes", "1", "--shards", "3"]);
     for number in 0..40 {
