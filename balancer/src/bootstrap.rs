@@ -528,14 +528,10 @@ pub(crate) async fn get_first_map(cluster: &Arc<Cluster>, plan: Option<&Creation
 pub(crate) async fn discover_nodes(cluster: &Cluster) {
     let mut probes = JoinSet::new();
     for links in cluster.pool.nodes().values() {
-        let (link, frame) = (links.link(0).clone(), Frame::new(Header::new(Kind::Map), vec![], vec![]));
-        probes.spawn(boxed(async move { link.ask::<MapDone>(frame, Instant::now() + MAP_TIME_MAX.get()).await }));
+        probes.spawn(boxed(ask_for_map(links.link(0).clone(), cluster.id)));
     }
     while let Some(probed) = probes.join_next().await {
-        let Ok(Ok((MapDone { map, .. }, _))) = probed else { continue };
-        if map.cluster != cluster.id || map.check().is_err() {
-            continue;
-        }
+        let Ok(Some(map)) = probed else { continue };
         cluster.try_other_addrs(&map);
         for node in map.nodes {
             if cluster.pool.get(node.id).is_none() {
@@ -544,6 +540,13 @@ pub(crate) async fn discover_nodes(cluster: &Cluster) {
             }
         }
     }
+}
+
+/// Returns a node's copy of the map, if it answers with a valid one of this cluster.
+pub(crate) async fn ask_for_map(link: Link, cluster: ClusterId) -> Option<Map> {
+    let frame = Frame::new(Header::new(Kind::Map), vec![], vec![]);
+    let (MapDone { map, .. }, _) = link.ask(frame, Instant::now() + MAP_TIME_MAX.get()).await.ok()?;
+    (map.cluster == cluster && map.check().is_ok()).then_some(map)
 }
 
 /// Returns whether some of the plan's nodes still lack their replica of the system shard. `false` unless every node is live and in a state

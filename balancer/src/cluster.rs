@@ -300,7 +300,7 @@ impl Cluster {
 
     /// Connects to a node that is new, or is unreachable and had another address in the map `before`. Such a node may
     /// soon lead a shard, and this balancer would then be cut off.
-    fn follow_addr(&self, node: &NodeInfo, before: &Map) {
+    pub(crate) fn follow_addr(&self, node: &NodeInfo, before: &Map) {
         let Some(links) = self.pool.get(node.id) else { return self.connect(node.id, node.addr.clone()) };
         let has_moved = before.node(node.id).is_some_and(|before| before.addr != node.addr);
         if has_moved && links.links_up() == 0 && self.setup.own_node != Some(node.id) {

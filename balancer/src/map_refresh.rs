@@ -10,6 +10,7 @@ use shkv_net::addr;
 use shkv_net::task::boxed;
 use shkv_proto::Map;
 use shkv_proto::map::NodeInfo;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -35,7 +36,12 @@ pub(crate) async fn run(cluster: Arc<Cluster>, plan: Option<CreationPlan>) {
                 () = cluster.map_read_requested.notified() => {}
                 () = tokio::time::sleep(READ_EVERY) => {}
             }
-            match system::read(&cluster).await {
+            let read = tokio::select! { // cancel-safe: the second arm only reads and connects
+                biased;
+                read = system::read(&cluster) => read,
+                never = follow_newer_maps(&cluster) => match never {},
+            };
+            match read {
                 Ok(Some(state)) => cluster.install(state),
                 Ok(None) => tracing::error!("the system shard has no map"),
                 Err(error) => {
@@ -46,6 +52,25 @@ pub(crate) async fn run(cluster: Arc<Cluster>, plan: Option<CreationPlan>) {
         }
     })
     .await;
+}
+
+/// Connects to the nodes that have moved in a newer map of another node. If one of them leads the system shard, the read of
+/// the map cannot succeed otherwise.
+async fn follow_newer_maps(cluster: &Cluster) -> Infallible {
+    let own = cluster.routes();
+    let mut followed = own.map().epoch;
+    let mut changes = cluster.subscribe();
+    loop {
+        changes.changed().await; // most reads end before the next heartbeat
+        if let Some(node) = cluster.health(|health, now| health.node_with_newer_addrs(followed, now))
+            && let Some(links) = cluster.pool.get(node)
+            && let Some(newer) = bootstrap::ask_for_map(links.link(0).clone(), cluster.id).await
+            && newer.epoch > followed
+        {
+            newer.nodes.iter().for_each(|node| cluster.follow_addr(node, own.map()));
+            followed = newer.epoch;
+        }
+    }
 }
 
 async fn correct_addresses(cluster: &Arc<Cluster>) {

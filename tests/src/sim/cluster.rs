@@ -30,6 +30,8 @@ pub const DISK_BYTES: u64 = 64 << 20;
 pub struct SimNode {
     /// Index of the host in the simulator.
     pub host: usize,
+    /// The address at which its next process listens.
+    pub addr: String,
     /// The node's name in the cluster.
     pub name: String,
     /// The node's disk, which outlives its processes.
@@ -162,7 +164,18 @@ impl SimCluster {
         let disk =
             SimDisk::new(PathBuf::from(format!("/{instance}")), sim.rng.random(), self.disk_bytes, sim.trace.clone());
         let process = Arc::default();
-        self.nodes.push(SimNode { host, name, disk, process, instance, retired: None, disk_lost: false, refusals: 0 });
+        let addr = Self::addr(sim, host);
+        self.nodes.push(SimNode {
+            host,
+            addr,
+            name,
+            disk,
+            process,
+            instance,
+            retired: None,
+            disk_lost: false,
+            refusals: 0,
+        });
         self.nodes.len() - 1
     }
 
@@ -271,7 +284,7 @@ impl SimCluster {
             instance,
             tuning: self.tuning,
             raft_only: sim.seed >= RAFT_ONLY_FROM && (sim.seed.is_multiple_of(2) || at.is_multiple_of(2)),
-            ..NodeConfig::new(&node.name, node.disk.path_buf(), Self::addr(sim, node.host))
+            ..NodeConfig::new(&node.name, node.disk.path_buf(), &node.addr)
         };
         let data_dir = Arc::new(node.disk.clone());
         sim.start(node.host, async move {

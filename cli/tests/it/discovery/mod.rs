@@ -43,8 +43,6 @@ fn connect_when_present(addr: &str) -> Redis {
 pub(crate) struct Members {
     running: Vec<Server>,
     addrs: Vec<String>,
-    /// Also for a fourth member. A balancer needs seconds to find a leader at a new address, and dismisses its clients.
-    node_addrs: [String; 4],
     folder: tempfile::TempDir,
     flags: &'static [&'static str],
 }
@@ -56,9 +54,7 @@ impl Members {
 
     fn start_with(flags: &'static [&'static str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let addrs = (0..3).map(|_| free_addr()).collect();
-        let node_addrs = std::array::from_fn(|_| free_addr());
-        let mut members = Self { running: vec![], addrs, node_addrs, folder, flags };
+        let mut members = Self { running: vec![], addrs: (0..3).map(|_| free_addr()).collect(), folder, flags };
         members.running = std::thread::scope(|scope| {
             let members = &members;
             let starting: Vec<_> = (0..3).map(|at| scope.spawn(move || members.start_one(at))).collect();
@@ -75,11 +71,10 @@ impl Members {
 
     fn start_one(&self, at: usize) -> Server {
         let line = format!(
-            "serve --bootstrap --name m{at} --domain zone{at} --join {} --listen {} --node-listen {} --http 127.0.0.1:0 \
+            "serve --bootstrap --name m{at} --domain zone{at} --join {} --listen {} --node-listen 127.0.0.1:0 --http 127.0.0.1:0 \
              --redis 127.0.0.1:0 --sentinel 127.0.0.1:0 --etcd 127.0.0.1:0 --etcd 127.0.0.1:0=own{at} --data",
             self.addrs.join(","),
-            self.addrs[at],
-            self.node_addrs[at]
+            self.addrs[at]
         );
         let data = self.folder.path().join(at.to_string());
         Server::start(

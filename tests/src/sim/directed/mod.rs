@@ -25,6 +25,7 @@ mod leaders;
 mod members;
 mod memory;
 mod moments;
+mod moved_leader;
 mod names;
 mod orderly_stop;
 mod overload;
@@ -77,6 +78,7 @@ pub use leaders::{
 pub use members::{LOST_SUBSCRIBERS, MEMBERS};
 pub use memory::{STARVED_MEMBER, TINY_POOLS, WAITING_UPLOADS, WRITES_BESIDE_UPLOADS};
 pub use moments::{HISTORY, MOMENTS};
+pub use moved_leader::MOVED_LEADER;
 pub use names::{DROP_IN_PARTITION, DROPS, SWAP_BEFORE_RESTORE};
 pub use orderly_stop::ORDERLY_STOP;
 pub use overload::{ABANDONED_FLUSHES, ABANDONED_WRITES, BURST, CLOSING_CROWD, EARLY_COMMANDS, LEADERLESS_LANE};
@@ -101,7 +103,7 @@ pub struct Scenario {
 }
 
 /// All directed scenarios.
-pub const ALL: [Scenario; 102] = [
+pub const ALL: [Scenario; 103] = [
     DISCONNECTED_LEADER,
     FROZEN_LEADER,
     RESTARTED_VOTERS,
@@ -109,6 +111,7 @@ pub const ALL: [Scenario; 102] = [
     TRANSFERS,
     COMMAND_IN_FAILOVER,
     FAILED_TRANSFER,
+    MOVED_LEADER,
     POWER_FAILURES,
     FAILED_SYNCS,
     STALLED_FOLLOWERS,
