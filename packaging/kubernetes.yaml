@@ -149,7 +149,7 @@ metadata:
   labels: {app: shkv}
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true
+  publishNotReadyAddresses: true # members must find each other before they are ready
   selector: {app: shkv}
   ports:
     - {name: balancer, port: 7400}

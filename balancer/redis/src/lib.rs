@@ -42,8 +42,9 @@ const ARGUMENTS_MAX: usize = 1 << 20;
 const COMMAND_BYTES_MAX: usize = VALUE_BYTES_MAX + (1 << 20);
 /// Maximum size of an inline command.
 const INLINE_BYTES_MAX: usize = 64 << 10;
-/// Time for which commands wait for a shard that finishes nothing. Clients retry after their own timeout (go-redis
-/// after 3 seconds, redis-py after 5), and a retried `INCR` counts twice, so the balancer has to reply earlier.
+/// Time for which commands wait for a shard that finishes nothing. It does not bound the time of a reply: a command
+/// waits longer for admission and for a shard that advances, and a pop for its outcome. `docs/operate/discovery.md`
+/// derives the timeouts of clients from [`COMMAND_TIME_MAX`].
 const COMMAND_TIMEOUT: PeerTime = shkv_net::flow_control::STALL_TIMEOUT;
 /// Time after which a command starts no further work, even if it advances.
 const COMMAND_TIME_MAX: Duration = Duration::from_secs(60);
