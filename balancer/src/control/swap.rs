@@ -63,7 +63,8 @@ pub(crate) async fn run(cluster: &Arc<Cluster>, names: [String; 2], deadline: In
         failure => failure,
     };
     let start_unless_etcd = |state: &mut SystemState| {
-        // Their shards refuse the fence, too, but by then the marks have ended the watches of both keyspaces.
+        // After a swap, an etcd client's comparison of an old revision could match a key of the other keyspace.
+        // etcd shards refuse the fence, too, but by then the marks have ended the watches of both keyspaces.
         let etcd = cluster.health(|health, _| health.etcd_keyspaces());
         match names.iter().find(|name| state.map.keyspace(name).is_some_and(|info| etcd.contains(&info.id))) {
             Some(name) => refuse(RefusalCode::Conflict, format!("{name} is an etcd keyspace: it keeps its name")),

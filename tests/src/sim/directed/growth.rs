@@ -28,6 +28,8 @@ pub const SLOTS: Scenario = Scenario {
 
 /// A cluster with as many members and shards as the seed says, from 4 to 200, is idle and then loses a member. The
 /// report has the traffic of both phases, and the work of the controller.
+/// Each balancer checks each node, so the traffic of one member grows with their number.
+/// `simulate --directed size --from 100 --count 1` runs 100 members.
 pub const SIZE: Scenario = Scenario { name: "size", run: run_size };
 
 const PORT: u16 = 7_000;
