@@ -305,7 +305,7 @@ def main() -> None:
             records = {"small": large.small, "cached": large.cached, "cold": large.cold}[part]()
             print(f"\n{pages.large_tables(records)}\n", flush=True)
             missed += [f"{part}: {bar.name}" for bar in bars.check(records) if not bar.is_met]
-            if not arguments.print:
+            if not arguments.print and part != "small":
                 for record in records:
                     figures.write(f"large_{part}", **record)
                 publish.publish()

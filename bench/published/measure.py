@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from hashlib import sha1
 from itertools import count, islice
 from pathlib import Path
 from typing import Any
@@ -42,13 +43,36 @@ REDIS_WORK = {
     "SET, one client": "-t set -c 1",
     "SET": "-t set",
     "GET": "-t get",
-    "INCR": "-t incr",
     "SET, pipelines of 16": "-t set -P 16",
     "GET, pipelines of 16": "-t get -P 16",
     "MSET of 10 keys": "-t mset",
-    "RPOP": "-t rpop",
-    "ZADD of one large key": "-t zadd",
+    "ZADD, one large key": "-t zadd",
 }
+LIMITER = """local bucket = redis.call('HMGET', KEYS[1], 'tokens', 'at')
+local time = redis.call('TIME')
+local now = time[1] * 1000 + math.floor(time[2] / 1000)
+local tokens = math.min(100, (tonumber(bucket[1]) or 100) + (now - (tonumber(bucket[2]) or now)) / 100)
+redis.call('HSET', KEYS[1], 'tokens', math.max(tokens - 1, 0), 'at', now)
+redis.call('PEXPIRE', KEYS[1], 600000)
+return tokens >= 1"""
+QUEUE = """local id = redis.call('INCR', KEYS[1])
+redis.call('HSET', 'job:' .. id, 'state', 'waiting', 'data', ARGV[1])
+if redis.call('LPUSH', KEYS[2], id) > 1000 then redis.call('DEL', 'job:' .. redis.call('RPOP', KEYS[2])) end
+return redis.call('XADD', KEYS[3], 'MAXLEN', '~', 1000, '*', 'added', id)"""
+# The commands that a client sends at once, in the syntax of valkey-benchmark. They count as one operation.
+DURABLE_WORK = {
+    "SET": "SET s:__rand_int__ __data__",
+    "pipelines of 16 SET": " ; ".join(["SET s:__rand_int__ __data__"] * 16),
+    "INCR": "INCR n:__rand_int__",
+    "HINCRBY": "HINCRBY h:__rand_int__ visits 1",
+    "MULTI with two writes": "MULTI ; INCR n:__rand_int__ ; SET s:__rand_int__ __data__ ; EXEC",
+    "LPUSH and RPOP, one list": "LPUSH list __data__ ; RPOP list",
+    "XADD, one stream": "XADD stream MAXLEN ~ 10000 * field __data__",
+    "ZADD, one large key": "ZADD scores __rand_int__ m:__rand_int__",
+    "script: rate limiter": f"EVALSHA {sha1(LIMITER.encode()).hexdigest()} 1 limit:__rand_int__",
+    "script: job queue": f"EVALSHA {sha1(QUEUE.encode()).hexdigest()} 3 job-id waiting events __data__",
+}
+FILL_SCORES = DURABLE_WORK["ZADD, one large key"].split()
 SPLIT_WORK = ("SET, pipelines of 16", "GET, pipelines of 16", "MSET of 10 keys")
 ETCD_WORK = {"puts_per_s": "conditional puts", "gets_per_s": "linearizable gets", "listed_per_s": "listed keys"}
 
@@ -67,9 +91,6 @@ def in_turn(measure: Callable[[str], float], addrs: Callable[[], dict[str, str]]
 
 
 def redis_rate(options: str, addr: str) -> float:
-    # RPOP must not empty its list.
-    if "rpop" in options:
-        run("valkey-benchmark", "-p", port_of(addr), *REDIS_ROWS, "-t", "lpush", "-P", 64, "-n", 100_000 * TURN_S)
     command = ["valkey-benchmark", "-p", port_of(addr), *REDIS_ROWS, "--duration", TURN_S, "--csv"]
     command += ["--seed", random.getrandbits(31)]  # its own seeds recur, and a ZADD that recurs changes nothing
     return float(run(*command, *options.split()).splitlines()[-1].split('"')[3])
@@ -194,18 +215,23 @@ class Benchmark:
                 self.compare("shards", work, VALKEY, partial(in_turn, partial(redis_rate, REDIS_WORK[work]), addrs))
 
     def durable(self) -> None:
-        with Valkey() as valkey, Shkv(self.binaries[SHKV], "redis") as cluster:
-            time.sleep(SETTLE_S)
+        with Valkey() as valkey, self.clusters("redis") as clusters:
+            peer = valkey.addrs[0]
 
-            def one_turn(work: tuple[str, int, int]) -> Turn:
-                own, peer = f"redis://{cluster.addrs[cluster.leader()]}", f"valkey://{valkey.addrs[0]}?waitaof=1"
-                measured = self.load(cluster, work, "--peer", own, "--peer", peer)
-                systems = ("native client", SHKV, DURABLE_VALKEY)
-                return {system: it["ops_per_sec"] for system, it in zip(systems, measured, strict=True)}
+            def addrs() -> dict[str, str]:
+                return {name: it.addrs[it.leader()] for name, it in clusters.items()} | {DURABLE_VALKEY: peer}
 
-            # Not one client: alone, it gets about one reply to WAITAOF a second from Valkey.
-            for work in (("put", 64, 1), ("put", 16, 16)):
-                self.compare("durable", "SET, {1} × {2}".format(*work), DURABLE_VALKEY, partial(one_turn, work))
+            def durable_rate(commands: str, addr: str) -> float:
+                sent = f"{commands} ; WAITAOF 1 1 0" if addr == peer else commands
+                length = sent.count(";") + 1
+                return redis_rate(f"-P {length} -- {sent}", addr) / length
+
+            for addr in addrs().values():
+                for script in (LIMITER, QUEUE):
+                    run("valkey-cli", "-e", "-p", port_of(addr), "SCRIPT", "LOAD", script)
+                run("valkey-benchmark", "-p", port_of(addr), *REDIS_ROWS, "-P", 64, "-n", 200_000, *FILL_SCORES)
+            for work, commands in DURABLE_WORK.items():
+                self.compare("durable", work, DURABLE_VALKEY, partial(in_turn, partial(durable_rate, commands), addrs))
 
     def etcd(self) -> None:
         with Etcd() as etcd, self.clusters("etcd") as clusters:
@@ -260,7 +286,7 @@ class Benchmark:
 
 
 def main() -> None:
-    sections = ["native", "redis", "shards", "durable", "etcd", "failover", "growth"]
+    sections = ["durable", "redis", "native", "shards", "etcd", "failover", "growth"]
     parser = publish.argument_parser("bench/run", __doc__)
     parser.add_argument("--previous", type=Path, action="append", default=[], help="the previous release's binary")
     parser.add_argument("--only", choices=sections, action="append", help="measure only this section")

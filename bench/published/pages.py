@@ -14,11 +14,24 @@ import figures
 import large_bars
 import overload_bars
 import soak_bars
-from figures import ETCD, EVERYSEC_VALKEY, FROZEN, KILLED, KVROCKS, PREVIOUS, SHKV, SPLIT_SHKV, VALKEY, Record
+from figures import (
+    DURABLE_VALKEY,
+    ETCD,
+    EVERYSEC_VALKEY,
+    FROZEN,
+    KILLED,
+    KVROCKS,
+    PREVIOUS,
+    SHKV,
+    SPLIT_SHKV,
+    VALKEY,
+    Record,
+)
 
 PAGES = ("README.md", "docs/internals/benchmarks.md")
 MARKED = re.compile(r"(<!-- figures: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 LARGE_PARTS = ("small", "cached", "cold")
+HOT_KEYS = {"hot_ms": "p99 of hot keys, ms"}
 TITLES = {VALKEY: "Valkey, `always`", EVERYSEC_VALKEY: "Valkey, `everysec`"}
 
 
@@ -42,31 +55,21 @@ def paragraph(text: str) -> str:
     return textwrap.fill(joined, 120, break_on_hyphens=False).replace("\N{NO-BREAK SPACE}", " ")
 
 
-def origin(section: str) -> str:
-    """Describes the build, the machine and the rounds of a section's figures."""
-    machine = figures.machine_of(section)
-    records = figures.read(section)
-    build = re.sub(r" \d{4}-\d\d-\d\d", "", machine["build"])
-    if machine.get("built_by"):
-        build += f" from `{machine['built_by']}`"
-    systems = " ".join(system for it in records for system in it.get("rounds", [it.get("system", "")]))
-    peers = [f"{it} {machine['versions'][it]}" for it in (VALKEY, KVROCKS, ETCD, PREVIOUS) if it in systems]
-    text = (
-        f"Measured: {', '.join([build, *peers])}; on {machine['cores']} cores ({machine['processor']}) with "
-        f"{machine['memory_bytes'] / 2**30:.0f} GiB."
-    )
-    if section not in ("failover", "soak", "large_cold"):
-        text += f" A turn takes {machine['turn_s']} s."
-    if "rounds" in records[0]:
-        if turns := machine.get("round_turns"):
-            text += f" Each round has {turns} turn{'s' if turns > 1 else ''}."
-        else:
-            text += " These rounds grew from 2 to at most 12 turns until they agreed within a tenth, which narrows ±."
-    return paragraph(text)
-
-
-def with_origin(section: str, part: Callable[[], str]) -> str:
-    return f"{part()}\n\n{origin(section)}"
+def origin() -> str:
+    """Describes the build and the machine of the figures. If those differ, it names the sections of each."""
+    sections: dict[str, list[str]] = {}
+    versions: dict[str, str] = {}
+    for section in filter(figures.read, PARTS):
+        machine = figures.machine_of(section)
+        build = re.sub(r" \d{4}-\d\d-\d\d", "", machine["build"])
+        if machine.get("built_by"):
+            build += f" from `{machine['built_by']}`"
+        hardware = f"{machine['cores']} cores ({machine['processor']}) with {machine['memory_bytes'] / 2**30:.0f} GiB"
+        sections.setdefault(f"{build}, on {hardware}", []).append(section)
+        versions |= machine.get("versions", {})
+    places = [f"{place} ({', '.join(names)})" if len(sections) > 1 else place for place, names in sections.items()]
+    peers = [f"{it} {versions[it]}" for it in (VALKEY, KVROCKS, ETCD, PREVIOUS) if it in versions]
+    return paragraph(f"Measured with {'; '.join(places)}. The peers are {', '.join(peers)}.")
 
 
 def ratio_cell(rounds: figures.Rounds, system: str, peer: str) -> str:
@@ -78,58 +81,43 @@ def ratio_cell(rounds: figures.Rounds, system: str, peer: str) -> str:
 def comparison(section: str) -> str:
     records = figures.read(section)
     peer = records[0]["peer"]
-    systems = records[0]["rounds"]
-    peers = [system for system in (peer, EVERYSEC_VALKEY) if system in systems]
-    others = [system for system in systems if system not in (SHKV, *peers)]
+    others = [system for system in records[0]["rounds"] if system not in (SHKV, peer)]
 
     def row(record: Record) -> list[str]:
         rounds = record["rounds"]
-        cells = [record["work"], rate(statistics.median(rounds[SHKV]))]
-        for system in peers:
-            cells.append(rate(statistics.median(rounds[system])))
-            cells.append(ratio_cell(rounds, SHKV, system))
-        return [*cells, *(f"{figures.ratio(rounds, system, peer):.2f}" for system in others)]
+        cells = [record["work"], rate(statistics.median(rounds[SHKV])), ratio_cell(rounds, SHKV, peer)]
+        return [*cells, *(f"{figures.ratio(rounds, SHKV, system):.2f}" for system in others)]
 
-    head = ["per second", SHKV, *(title for it in peers for title in (TITLES.get(it, it), "ratio"))]
-    text = table([*head, *(f"{it} ÷ {TITLES.get(peer, peer)}" for it in others)], map(row, records))
-    if PREVIOUS in others:
-        mean = statistics.geometric_mean(figures.ratio(it["rounds"], SHKV, PREVIOUS) for it in records)
-        text += f"\n\nshkv has {mean:.2f} times the throughput of the previous release, as the rows' geometric mean."
-    if peers == [VALKEY]:
-        text += "\nThis table has no figures for `everysec`."
-    return text
+    others.sort(key=lambda system: system == PREVIOUS)
+    return table(["per second", SHKV, *(f"÷ {TITLES.get(it, it)}" for it in (peer, *others))], map(row, records))
 
 
 def shards() -> str:
     def row(record: Record) -> list[str]:
         rounds = record["rounds"]
-        of_valkey = [f"{figures.ratio(rounds, it, VALKEY):.2f}" for it in (SHKV, SPLIT_SHKV)]
-        return [record["work"], *of_valkey, ratio_cell(rounds, SPLIT_SHKV, SHKV)]
+        return [record["work"], ratio_cell(rounds, SPLIT_SHKV, SHKV)]
 
-    head = ["throughput", f"one shard ÷ {TITLES[VALKEY]}", f"eight ÷ {TITLES[VALKEY]}", "eight ÷ one"]
+    head = ["throughput", "eight shards ÷ one"]
     return table(head, map(row, figures.read("shards")))
 
 
 def growth() -> str:
     def row(record: Record) -> list[str]:
-        speeds = [rate(record[f"{it}_per_s"]) for it in ("gets", "puts", "sessions")]
-        speeds += [f"{record['put_p99_us'] / 1000:.0f} ms", f"{record['get_bytes']:,} bytes"]
-        return [count(record["rows"]), *speeds, *(f"{record[it] >> 20:,} MiB" for it in ("memory_bytes", "disk_bytes"))]
+        speeds = [rate(record[f"{it}_per_s"]) for it in ("gets", "puts")]
+        return [count(record["rows"]), *speeds, *(f"{record[it] >> 20:,}" for it in ("memory_bytes", "disk_bytes"))]
 
-    head = ["rows", "gets per second", "puts", "sessions", "p99 of puts", "read from disk for a get"]
-    head += ["memory of a member", "its `rows.redb`"]
-    return table(head, map(row, figures.read("growth")))
+    return table(["rows", "gets per second", "puts", "memory, MiB", "file, MiB"], map(row, figures.read("growth")))
 
 
 def failover() -> str:
     def row(record: Record) -> list[str]:
         pauses = [figures.pause_s(kill) for kill in record["kills"]]
-        times = [f"{pause:.2f} s" for pause in (min(pauses), statistics.median(pauses), max(pauses))]
+        times = [f"{pause:.2f} s" for pause in (statistics.median(pauses), max(pauses))]
         writes = sum(len(kill["acknowledged_s"]) for kill in record["kills"])
         lost = sum(kill["lost"] for kill in record["kills"])
         return [record["system"], record["fault"], *times, f"{lost} of {writes:,}"]
 
-    head = ["", "fault", "shortest pause", "median", "longest", "acknowledged writes lost"]
+    head = ["", "fault", "median pause", "longest", "acknowledged writes lost"]
     return table(head, map(row, figures.read("failover")))
 
 
@@ -138,47 +126,46 @@ def bars_table(bars: Iterable[soak_bars.Bar]) -> str:
     return table(["", "measured", "bar", "result"], rows)
 
 
-def soak_tables(record: Record) -> str:
-    rates = ", ".join(f"{name} {rate(value)}" for name, value in record["rates"].items())
+def soak_load(record: Record) -> str:
     share = "half of their highest rates" if record["is_calibrated"] else "given rates"
-    text = (
-        f"With {record['rows_bytes'] / 1e6:,.0f} MB of rows, the clients wrote for {record['load_s'] / 60:.1f} minutes "
-        f"at {share}. Writes per second: {rates}."
+    return (
+        f"With {record['rows_bytes'] / 1e6:,.0f} MB of rows, the clients wrote for {record['load_s'] / 60:.0f} minutes "
+        f"at {share}, {rate(sum(record['rates'].values()))} writes a second in all."
     )
-    return f"{paragraph(text)}\n\n{bars_table(soak_bars.check(record))}"
+
+
+def soak_tables(record: Record) -> str:
+    return f"{paragraph(soak_load(record))}\n\n{bars_table(soak_bars.check(record))}"
 
 
 def soak() -> str:
-    records = figures.read("soak")
-    if not records:
-        return ""
-    chart = "![Rates, latency, memory, disk and lag during the jobs](../pictures/soak.svg)"
-    return "\n\n".join(["### Results", chart, soak_tables(records[0]), origin("soak")])
+    (record,) = figures.read("soak")
+    rows = (
+        [name, soak_bars.duration(record["idle"][name]), soak_bars.duration(job), f"{min(job['shares'].values()):.2f}"]
+        for name, job in record["loaded"].items()
+    )
+    wrong = sum(sum(record[it].values()) for it in ("wrong_in_cluster", "wrong_in_backup"))
+    memory_mib = max(sample["memory_mib"]["largest member"] for sample in record["samples"])
+    text = f"{soak_load(record)} A member used up to {memory_mib:,} MiB. Wrong or missing writes: {wrong}."
+    jobs = table(["job", "idle", "under load", "share of its rate that the slowest client kept"], rows)
+    return f"{jobs}\n\n{paragraph(text)}"
+
+
+def overload_table(records: list[Record]) -> str:
+    head = ["replies per second, by connections", *(f"{it:,}" for it in overload_bars.rates(records[0]))]
+    rows = ([f"{it['work']}, {it['system']}", *map(rate, overload_bars.rates(it).values())] for it in records)
+    return table(head, rows)
 
 
 def overload_tables(records: list[Record]) -> str:
-    head = [f"per second, with {records[0]['cores']:g} cores"]
-    head += [f"{it:,} connections" for it in overload_bars.rates(records[0])]
-    rows = ([f"{it['work']}, {it['system']}", *map(rate, overload_bars.rates(it).values())] for it in records)
-    return f"{table(head, rows)}\n\n{bars_table(overload_bars.check(records))}"
+    return f"{overload_table(records)}\n\n{bars_table(overload_bars.check(records))}"
 
 
-def overload() -> str:
-    records = figures.read("overload")
-    if not records:
-        return ""
-    chart = "![Useful throughput of shkv and Valkey over the number of connections](../pictures/overload.svg)"
-    return "\n\n".join([chart, overload_tables(records), origin("overload")])
-
-
-def large_tables(records: list[Record]) -> str:
+def large_table(records: list[Record], columns: dict[str, str]) -> str:
+    """Returns the rate of each system, and the fields in `columns` under their titles."""
     first = records[0]
     text = f"With {first['keys']:,} keys."
-    columns = {"us": "processor µs"}
-    if "write_s" in first:
-        text += f" Turns with writes take {first['write_s']:g} s."
     if "restart_s" in first:
-        columns = {"disk_reads": "disk reads for each", "hot_ms": "p99 of hot keys, ms"}
         restarts = ", ".join(f"{it['system']} {it['restart_s']} s" for it in records)
         text += (
             f" Values have {first['value_bytes']:,} bytes, a member has {first['memory_mib']:,} MiB, and a read takes "
@@ -193,13 +180,13 @@ def large_tables(records: list[Record]) -> str:
 
     head = ["per second", *(title for it in records for title in (it["system"], *columns.values()))]
     rows = ([work, *(cell for it in records for cell in cells(it, work))] for work in first["works"])
+    return f"{paragraph(text)}\n\n{table(head, rows)}"
+
+
+def large_tables(records: list[Record]) -> str:
+    columns = {"disk_reads": "disk reads for each", **HOT_KEYS} if "restart_s" in records[0] else {"us": "processor µs"}
     bars = list(large_bars.check(records))
-    return "\n\n".join([paragraph(text), table(head, rows), *([bars_table(bars)] if bars else [])])
-
-
-def large(section: str) -> str:
-    records = figures.read(section)
-    return f"{large_tables(records)}\n\n{origin(section)}" if records else ""
+    return "\n\n".join([large_table(records, columns), *([bars_table(bars)] if bars else [])])
 
 
 def highlights() -> str:
@@ -208,47 +195,33 @@ def highlights() -> str:
     def pause(fault: str, event: str) -> str:
         return f"**{pauses[SHKV, fault]:.2f} s** if {event} (etcd {pauses[ETCD, fault]:.2f} s)"
 
-    lost = "[about 1 s](docs/internals/failover.md) if its machine is lost"
-    if (SHKV, FROZEN) in pauses:
-        lost = pause(FROZEN, "its machine is lost")
+    def ratios(section: str, peer: str, prefix: str = "") -> str:
+        records = (it for it in figures.read(section) if it["work"].startswith(prefix))
+        found = [figures.ratio(it["rounds"], SHKV, peer) for it in records]
+        return f"**{min(found):.1f} to {max(found):.1f} ×**"
 
     cached = {it["system"]: it for it in figures.read("large_cached")}
-
-    def of_valkey(work: str) -> str:
-        return f"**{large_bars.ratio(cached[SHKV], cached[VALKEY], work, 'per_s'):.2f} ×**"
-
+    large_gets = large_bars.ratio(cached[SHKV], cached[VALKEY], large_bars.GET, "per_s")
     keys = count(cached[SHKV]["keys"])
-    smallest, *_, largest = figures.read("growth")
-    memory = f"**{largest['memory_bytes'] >> 20} MiB** for a member's process, with `--cache-bytes 64MiB`"
-    reads = (
-        f"gets then read its file of {largest['disk_bytes'] / 2**30:.1f} GiB: **{rate(largest['gets_per_s'])}** a second, "
-        f"against {rate(smallest['gets_per_s'])} with {count(smallest['rows'])} rows"
-    )
     rows = [
-        ["pause of writes at a failover", pause(KILLED, "the leader's process dies"), lost],
         [
-            f"pipelined `SET` with {keys} keys",
-            "acknowledged when two replicas have synced it",
-            f"{of_valkey(large_bars.SET)} the rate of Valkey, which syncs only its master",
+            "writes, with scripts and collections",
+            f"{ratios('durable', DURABLE_VALKEY)} the rate of an equally durable Valkey",
+            "most are slower than in a Valkey that waits for no replica",
         ],
-        [
-            f"pipelined `GET` with {keys} keys",
-            f"{of_valkey(large_bars.GET)} the rate of Valkey",
-            f"{of_valkey(large_bars.OVERWRITTEN_GET)} right after a third of them was overwritten",
-        ],
-        [f"memory with {count(largest['rows'])} rows", memory, reads],
+        ["`GET`", f"{ratios('redis', VALKEY, 'GET')} Valkey's rate", f"**{large_gets:.1f} ×** in pipelines on {keys} keys"],
+        ["pause at a failover", pause(KILLED, "the leader's process dies"), pause(FROZEN, "its machine is lost")],
     ]
     return table(["", "shkv", "but"], rows)
 
 
+# The parts that show a section of the figures have its name.
 PARTS: dict[str, Callable[[], str]] = {
-    **{it: partial(with_origin, it, partial(comparison, it)) for it in ("native", "redis", "durable", "etcd")},
-    **{part.__name__: partial(with_origin, part.__name__, part) for part in (shards, growth, failover)},
-    "latency": partial(origin, "latency"),
-    "soak": soak,
-    "overload": overload,
-    **{f"large_{it}": partial(large, f"large_{it}") for it in LARGE_PARTS},
-    "highlights": highlights,
+    **{it: partial(comparison, it) for it in ("durable", "redis", "native", "etcd")},
+    **{part.__name__: part for part in (shards, growth, failover, soak, origin, highlights)},
+    "overload": lambda: overload_table(figures.read("overload")),
+    "large_cached": lambda: large_table(figures.read("large_cached"), {}),
+    "large_cold": lambda: large_table(figures.read("large_cold"), HOT_KEYS),
 }
 
 
