@@ -241,8 +241,10 @@ async fn dispatch_without_keyspace(
         }
         None if is_read(head) && path == "/metrics" => health::metrics(peer, &head.headers),
         Some(OpenMethod::HealthCheck | OpenMethod::HealthWatch) | None => {
-            let text =
-                format!("{} {path:.200} is not implemented; docs/use/etcd.md lists the calls that are", head.method);
+            let text = format!(
+                "{} {path:.200} is not implemented; docs/reference/etcd-calls.md lists the calls that are",
+                head.method
+            );
             Err(Status::own(Code::Unimplemented, text))
         }
     }

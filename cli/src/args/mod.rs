@@ -121,11 +121,11 @@ impl From<OutputOption> for Output {
 /// The values of `--output`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum OutputOption {
-    /// Plain text
+    /// A listing for people, without times to live
     Text,
     /// One object; errors too, on standard error
     Json,
-    /// One object per line, as `load` reads them
+    /// One object per line: the export that `load` reads
     Jsonl,
     /// Only for `range`: a table for spreadsheets, which `load` reads, too
     Csv,

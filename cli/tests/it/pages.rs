@@ -74,11 +74,10 @@ const BLOCKS: &[(&str, &str, Tested)] = &[
     ("README.md", "cargo run -- up\n", By(".ci/run")),
     ("README.md", "cargo run -- up --spawn", By("readme_shows_what_its_commands_print")),
     ("README.md", "export PATH", By("readme_shows_what_its_commands_print")),
-    ("README.md", "etcdctl", By("readme_shows_what_its_commands_print")),
+    ("README.md", "redis-cli", By("readme_shows_what_its_commands_print")),
     ("README.md", "kill -9", By("readme_shows_what_its_commands_print")),
     ("README.md", "import shkv", By("readme_shows_what_its_commands_print")),
     ("README.md", "cargo test", By(".ci/run")),
-    ("README.md", "cargo install", Manually),
     ("docs/use/python.md", "", By("client/python/tests/test_client.py")),
     ("docs/use/ten-minutes.md", "import shkv", By("client/python/tests/test_client.py")),
     ("docs/use/etcd.md", "shkv up", By("etcdctl_works")),
@@ -203,8 +202,11 @@ fn readme_shows_what_its_commands_print() {
         let printed = machines.run(0, &format!("PATH=\"{}:$PATH\"\n{line}", tools.display())).unwrap();
         assert!(expected.is_none_or(|it| it.split_whitespace().eq(printed.split_whitespace())), "{line}: {printed}");
     };
-    for line in ["export PATH", "etcdctl", "kill -9"].map(block).concat().lines() {
-        check(line, line.split_once(" # ").map(|(_, expected)| expected));
+    let commands = ["export PATH", "redis-cli", "kill -9"].map(block).concat();
+    // An indented comment continues the output of the line above.
+    for line in commands.replace("\n ", " ").lines() {
+        let expected = line.split_once(" # ").map(|(_, expected)| expected.replace(" # ", " "));
+        check(line, expected.as_deref());
     }
     let python = installed("python/bin/python");
     let package = root().join("client/python/src");

@@ -21,7 +21,7 @@ const OBSERVED_S: f64 = 8.0;
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Fault {
     Killed,
-    /// No server can end the wait of a client for a frozen process, so the clients get the timeouts of the manual.
+    /// No server can end the wait of a client for a frozen process, so the clients get short timeouts.
     Frozen,
     /// From the other members. Clients still reach it.
     CutOff,

@@ -26,7 +26,7 @@ pub const SENTINEL: Scenario = Scenario {
 };
 
 const PORT: u16 = 26_379;
-/// The timeouts that the manual recommends.
+/// The shortest timeouts that the manual permits.
 const REDIS_TIMEOUT: Duration = Duration::from_secs(3);
 const SENTINEL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between two commands of the client.
