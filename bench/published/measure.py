@@ -223,8 +223,7 @@ class Benchmark:
 
             def durable_rate(commands: str, addr: str) -> float:
                 sent = f"{commands} ; WAITAOF 1 1 0" if addr == peer else commands
-                length = sent.count(";") + 1
-                return redis_rate(f"-P {length} -- {sent}", addr) / length
+                return redis_rate(f"-- {sent}", addr) / len(sent.split(";"))  # it counts each command
 
             for addr in addrs().values():
                 for script in (LIMITER, QUEUE):
