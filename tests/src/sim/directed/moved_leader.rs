@@ -5,6 +5,7 @@ use crate::sim::cluster::SimCluster;
 use crate::sim::faults::replica_states;
 use crate::sim::run::Run;
 use crate::sim::swap_workload::SWAPS_FROM;
+use crate::sim::workload::connect;
 use rand::RngExt;
 use shkv_client::Admin;
 use shkv_net::link::Link;
@@ -31,6 +32,10 @@ const FIND_TIME_MAX: Duration = Duration::from_millis(1_250);
 fn move_leader(run: &mut Run) {
     run.stop_delaying_reads();
     run.stop_usual_clients();
+    run.wait_for("all balancers are ready", |run| {
+        let mut balancers = run.cluster.running_balancers.iter();
+        balancers.all(|balancer| balancer.lock().upgrade().is_some_and(|balancer| balancer.is_ready()))
+    });
     let frozen = *run.cluster.balancers.last().expect("a cluster has balancers");
     let moved = run.sim.rng.random_range(NODES);
     let addr = format!("{}:{OTHER_PORT}", run.node_ip(moved));
@@ -41,9 +46,12 @@ fn move_leader(run: &mut Run) {
     run.sim.net.cut(run.node_ip(moved), run.sim.hosts[frozen].ip);
     run.cluster.nodes[moved].addr.clone_from(&addr);
     restart(run, moved, ConnectionLoss::Reset);
+    run.stop_delaying_reads();
     run.run_for(1_000);
     run.wait_for_leases();
-    run.send_command(Admin::Transfer { shard: ShardId::SYSTEM, node: run.cluster.nodes[moved].name.clone() });
+    let running = [SimCluster::addr(&run.sim, run.cluster.balancers[0])];
+    let transfer = Admin::Transfer { shard: ShardId::SYSTEM, node: run.cluster.nodes[moved].name.clone() };
+    run.start_task(async move { connect(&running).await.admin(&transfer).await.is_ok() });
     run.wait_for("the node leads the system shard", |run| {
         let states = replica_states(&run.sim, &run.cluster);
         states.iter().any(|(at, state)| *at == moved && state.shard == ShardId::SYSTEM.0 && state.may_read)
