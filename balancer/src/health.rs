@@ -518,16 +518,6 @@ impl Health {
         result
     }
 
-    /// Returns the connected node with the newest map, if that is newer than `epoch`, and another node is disconnected.
-    pub(crate) fn node_with_newer_addrs(&self, epoch: Epoch, now: Instant) -> Option<NodeId> {
-        if self.disconnected.is_empty() {
-            return None;
-        }
-        let connected = self.nodes.keys().filter(|node| self.is_live(**node, now) && !self.disconnected.contains(node));
-        let newest = connected.filter_map(|node| self.status(*node)).max_by_key(|status| status.epoch)?;
-        (newest.epoch > epoch).then_some(newest.id)
-    }
-
     /// Returns whether a live member has an older map than `epoch` and must be sent the current map. Nodes without a cluster are ignored,
     /// because they accept no map.
     pub(crate) fn some_node_is_behind(&self, epoch: Epoch, now: Instant) -> bool {

@@ -7,9 +7,10 @@ use crate::cluster::Cluster;
 use crate::system_rows::SystemState;
 use crate::{control, system};
 use shkv_net::addr;
+use shkv_net::link::Link;
 use shkv_net::task::boxed;
-use shkv_proto::Map;
 use shkv_proto::map::NodeInfo;
+use shkv_proto::{Epoch, Map, NodeId};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,15 +63,27 @@ async fn follow_newer_maps(cluster: &Cluster) -> Infallible {
     let mut changes = cluster.subscribe();
     loop {
         changes.changed().await; // most reads end before the next heartbeat
-        if let Some(node) = cluster.health(|health, now| health.node_with_newer_addrs(followed, now))
-            && let Some(links) = cluster.pool.get(node)
-            && let Some(newer) = bootstrap::ask_for_map(links.link(0).clone(), cluster.id).await
+        if cluster.pool.nodes().values().any(|links| links.links_up() == 0)
+            && let Some(link) = link_to_newer_map(cluster, followed)
+            && let Some(newer) = bootstrap::ask_for_map(link, cluster.id).await
             && newer.epoch > followed
         {
             newer.nodes.iter().for_each(|node| cluster.follow_addr(node, own.map()));
             followed = newer.epoch;
         }
     }
+}
+
+/// Returns a link to a live node that reports a newer map than `epoch`.
+fn link_to_newer_map(cluster: &Cluster, epoch: Epoch) -> Option<Link> {
+    let has_newer_map = |node: NodeId| {
+        cluster.health(|health, now| {
+            health.is_live(node, now) && health.status(node).is_some_and(|status| status.epoch > epoch)
+        })
+    };
+    let nodes = cluster.pool.nodes();
+    let (_, links) = nodes.iter().find(|(node, links)| links.links_up() > 0 && has_newer_map(**node))?;
+    Some(links.link(0).clone())
 }
 
 async fn correct_addresses(cluster: &Arc<Cluster>) {
