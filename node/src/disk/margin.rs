@@ -54,14 +54,14 @@ impl Margin {
     /// disk, because each change delays the next sync of the log.
     fn resize(&mut self, space: &DiskSpace, mut held: u64, step: u64) {
         let with_deletes = |bytes: u64| (bytes + step / 2).next_multiple_of(step);
-        let mut free = space.last_free_bytes();
         let needed = with_deletes(space.unflushed_bytes_max());
         // On a full disk, compactions and renewals need what the memtables do not.
-        let spare = if space.is_full() { 0 } else { free / FREE_SPACE_DIVISOR };
+        let spare = if space.is_full() { 0 } else { space.last_free_bytes() / FREE_SPACE_DIVISOR };
         let bytes_max = needed.max(with_deletes(spare));
         if held > bytes_max {
             return space.data_dir.shrink_margin(bytes_max);
         }
+        let mut free = space.unreserved_bytes();
         // The first step precedes puts. The others share the free space with them.
         let floor = |held| space.floor_bytes(if held == 0 { Purpose::Copy } else { Purpose::Grow });
         while held < needed && free >= floor(held).saturating_add(held + step) && !self.has_failed {
@@ -95,7 +95,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let tuning = Tuning { disk_reserve_bytes: 16 * MIB, ..Tuning::default() };
         let data_dir = Arc::new(LocalDataDir(folder.path().into()));
-        let space = DiskSpace::new(data_dir, Arc::default(), &tuning, Box::new(drop));
+        let space = Arc::new(DiskSpace::new(data_dir, Arc::default(), &tuning, Box::new(drop)));
         let mut margin = Margin::default();
         let mut mib_after = |free_bytes, at_ms| {
             space.set_free_bytes(free_bytes);
@@ -110,6 +110,10 @@ mod tests {
         assert_eq!([mib_after(2 * MIB, 1_000), mib_after(MIB, 2_000), mib_after(0, 3_000)], [8; 3]);
         assert_eq!([3_499, 3_500, 3_550, 4_050].map(|at_ms| mib_after(0, at_ms)), [8, 4, 4, 0]);
 
+        space.set_free_bytes(15 * MIB);
+        let flush = space.reserve(Purpose::Flush, 10 * MIB).unwrap();
+        assert_eq!(mib_after(15 * MIB, 4_500), 0, "it leaves a flush its reservation");
+        drop(flush);
         assert_eq!(mib_after(15 * MIB, 5_000), 4, "it returns before the reserve of 16 MiB does");
         space.set_free_bytes(12 * MIB);
         assert!(!space.is_full(), "it is a part of the reserve");

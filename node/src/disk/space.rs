@@ -294,6 +294,11 @@ impl DiskSpace {
         self.free.load(Ordering::Relaxed)
     }
 
+    /// Returns the free bytes that no work has reserved.
+    pub(super) fn unreserved_bytes(&self) -> u64 {
+        self.last_free_bytes().saturating_sub(self.reserved.load(Ordering::Relaxed))
+    }
+
     /// Returns the sizes of redb's file.
     pub fn redb_space(&self) -> &RedbSpace {
         &self.redb
