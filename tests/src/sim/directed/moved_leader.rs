@@ -51,7 +51,10 @@ fn move_leader(run: &mut Run) {
     run.wait_for_leases();
     let running = [SimCluster::addr(&run.sim, run.cluster.balancers[0])];
     let transfer = Admin::Transfer { shard: ShardId::SYSTEM, node: run.cluster.nodes[moved].name.clone() };
-    run.start_task(async move { connect(&running).await.admin(&transfer).await.is_ok() });
+    let transferring = run.start_task(async move { connect(&running).await.admin(&transfer).await });
+    if let Some(Err(error)) = run.finish_task("the transfer", &transferring) {
+        return run.violations.push(format!("the transfer has failed: {error}"));
+    }
     run.wait_for("the node leads the system shard", |run| {
         let states = replica_states(&run.sim, &run.cluster);
         states.iter().any(|(at, state)| *at == moved && state.shard == ShardId::SYSTEM.0 && state.may_read)
