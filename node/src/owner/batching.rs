@@ -7,9 +7,6 @@
 const WAIT_FACTOR: u64 = 2;
 
 /// The entries that an owner proposed last.
-///
-/// # Invariants
-/// * A batch starts only when the log write of the previous one is durable.
 #[derive(Debug, Default)]
 pub struct ProposalBatch {
     /// The log write that contains the entries, until it is durable.
@@ -23,9 +20,9 @@ pub struct ProposalBatch {
 }
 
 impl ProposalBatch {
-    /// Records that `shards` have proposed entries, which are in the log write number `write`.
+    /// Records that `shards` have proposed entries, which are in the log write number `write`. The release of an etcd
+    /// history does not wait for the previous batch. It replaces that batch, whose log write is durable no later.
     pub fn start(&mut self, shards: Vec<u32>, write: u64, now: u64) {
-        debug_assert!(self.write.is_none(), "the previous batch is durable");
         *self = Self { write: Some(write), since: now, until: now, shards };
     }
 
