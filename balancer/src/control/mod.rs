@@ -544,7 +544,10 @@ pub(crate) async fn join(
         }
     }
     update_state(cluster, change).await?;
-    cluster.set_node_addr(id, addr);
+    // During a slow read, the node's next process may have registered at another address.
+    if cluster.routes().map().node(id).is_none_or(|node| node.addr == addr) {
+        cluster.set_node_addr(id, addr);
+    }
     Ok(())
 }
 
