@@ -58,6 +58,7 @@ def paragraph(text: str) -> str:
 def origin() -> str:
     """Describes the build and the machine of the figures. If those differ, it names the sections of each."""
     sections: dict[str, list[str]] = {}
+    previous: dict[str, list[str]] = {}
     versions: dict[str, str] = {}
     for section in filter(figures.read, PARTS):
         machine = figures.machine_of(section)
@@ -65,11 +66,17 @@ def origin() -> str:
         if machine.get("built_by"):
             build += f" from `{machine['built_by']}`"
         hardware = f"{machine['cores']} cores ({machine['processor']}) with {machine['memory_bytes'] / 2**30:.0f} GiB"
+        if PREVIOUS in figures.read(section)[0].get("rounds", {}):
+            previous.setdefault(machine["versions"][PREVIOUS], []).append(section)
         sections.setdefault(f"{build}, on {hardware}", []).append(section)
         versions |= machine.get("versions", {})
-    places = [f"{place} ({', '.join(names)})" if len(sections) > 1 else place for place, names in sections.items()]
-    peers = [f"{it} {versions[it]}" for it in (VALKEY, KVROCKS, ETCD, PREVIOUS) if it in versions]
-    return paragraph(f"Measured with {'; '.join(places)}. The peers are {', '.join(peers)}.")
+
+    def each(found: dict[str, list[str]]) -> str:
+        return "; ".join(f"{it} ({', '.join(names)})" if len(found) > 1 else it for it, names in found.items())
+
+    peers = ", ".join(f"{it} {versions[it]}" for it in (VALKEY, KVROCKS, ETCD) if it in versions)
+    text = f"Measured with {each(sections)}. The peers are {peers}."
+    return paragraph(f"{text} The previous release is {each(previous)}." if previous else text)
 
 
 def ratio_cell(rounds: figures.Rounds, system: str, peer: str) -> str:
