@@ -33,8 +33,10 @@ fn move_leader(run: &mut Run) {
     run.stop_delaying_reads();
     run.stop_usual_clients();
     run.wait_for("all balancers are ready", |run| {
-        let mut balancers = run.cluster.running_balancers.iter();
-        balancers.all(|balancer| balancer.lock().upgrade().is_some_and(|balancer| balancer.is_ready()))
+        run.cluster.balancers.iter().zip(&run.cluster.running_balancers).all(|(host, balancer)| {
+            let is_ready = |_| balancer.lock().upgrade().is_some_and(|balancer| balancer.is_ready());
+            run.sim.with_process(*host, is_ready) == Some(true)
+        })
     });
     let frozen = *run.cluster.balancers.last().expect("a cluster has balancers");
     let moved = run.sim.rng.random_range(NODES);
