@@ -236,3 +236,30 @@ fn unread_messages_do_not_delay_a_subscription() {
     client.send("SUBSCRIBE second");
     wait_for_blocking("it takes effect", || execute(&mut other, "PUBLISH second done"), |count| count == "1");
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn last_reply_before_a_stop_arrives_with_the_end_of_its_connection() {
+    let (_data, mut cluster) = start(&FLAGS);
+    let mut streams = [(); 16].map(|()| connect(&cluster));
+    // Returns whether the end came with a reply whose last byte was held back; `None` if none was.
+    let ping_until_held = |stream: &mut TcpStream| loop {
+        let mut reply = [0; b"+PONG\r\n".len()];
+        stream.write_all(b"PING\r\n").ok()?;
+        let bytes = stream.read(&mut reply).ok().filter(|bytes| *bytes > 0)?;
+        if bytes < reply.len() {
+            stream.read_exact(&mut reply[bytes..]).unwrap();
+            stream.set_nonblocking(true).unwrap();
+            return Some(matches!(stream.read(&mut reply), Ok(0)));
+        }
+    };
+    let mut redis = Redis::connect(&cluster);
+    let clients = || redis.command_line("CLIENT LIST");
+    wait_for_blocking("all are accepted", clients, |it| it.matches(" addr=").count() > streams.len());
+    let have_ended: Vec<bool> = std::thread::scope(|scope| {
+        let clients = streams.each_mut().map(|stream| scope.spawn(|| ping_until_held(stream)));
+        cluster.terminate();
+        clients.into_iter().filter_map(|client| client.join().unwrap()).collect()
+    });
+    assert!(!have_ended.is_empty() && !have_ended.contains(&false), "{have_ended:?}");
+}

@@ -3,7 +3,8 @@
 //! redis-py and others send a whole pipeline again if one reply is missing, but the protocol does not mark its end. So a
 //! closing connection executes commands as they arrive, and holds back the last byte of its latest reply. Without that
 //! byte the client cannot start another pipeline, and falls silent. That ends its [input](super::input). The connection
-//! then answers all that it has read, and closes.
+//! then answers all that it has read, and closes. The byte and the end share a packet, so that a client which checks its
+//! connection before a command reconnects, instead of sending the command and getting an error.
 
 use parking_lot::Mutex;
 use shkv_net::local::Process;

@@ -159,6 +159,9 @@ impl Connection {
             let ended = Box::pin(Reader::new(self.clone(), login).read(input)).await;
             self.set_reading(false);
             self.wait_until_answered().await;
+            if self.outbox.has_held_byte() {
+                self.stream.inspect(WriteHalf::cork);
+            }
             self.outbox.close();
             ended
         };

@@ -171,6 +171,16 @@ pub fn limit_unsent_bytes(stream: &TcpStream) {
     let _ = stream;
 }
 
+/// Makes Linux send the last bytes of a connection in one packet with its end. Only for one that is about to be shut down.
+pub(crate) fn cork(half: &OwnedWriteHalf) {
+    #[cfg(debug_assertions)]
+    let OwnedWriteHalf::Real(half) = half else { return };
+    #[cfg(target_os = "linux")]
+    let _ = socket2::SockRef::from(half.as_ref()).set_tcp_cork(true); // the connection ends without it, too
+    #[cfg(not(target_os = "linux"))]
+    let _ = half;
+}
+
 /// Returns the bytes that fill one packet of a connection, if the system reports them.
 #[cfg(unix)]
 pub(crate) fn segment_bytes(half: &OwnedWriteHalf) -> Option<usize> {

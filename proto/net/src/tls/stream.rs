@@ -219,6 +219,12 @@ impl WriteHalf {
         crate::platform::net::peer_state(half)
     }
 
+    /// Sends the last bytes together with the shutdown, which must follow, so that the peer sees both at once.
+    pub fn cork(&self) {
+        let (Self::Plain(half) | Self::Tls(Writer { half, .. })) = self;
+        crate::platform::net::cork(half);
+    }
+
     /// Returns the bytes that fill one packet, if the system reports them.
     pub(crate) fn segment_bytes(&self) -> Option<usize> {
         let (Self::Plain(half) | Self::Tls(Writer { half, .. })) = self;
