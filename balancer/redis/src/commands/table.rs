@@ -358,7 +358,6 @@ const SHOWN_BYTES_MAX: usize = 128;
 
 /// Returns the error for an unknown command. It starts like the error of Redis, because clients match the text.
 pub(crate) fn unknown_command(name: &[u8], arguments: &[Bytes]) -> Reply {
-    let shown = |word: &[u8]| word[..word.len().min(SHOWN_BYTES_MAX)].escape_ascii().to_string();
     let mut text = format!("unknown command '{}', with args beginning with: ", shown(name));
     for argument in arguments {
         if text.len() > SHOWN_BYTES_MAX {
@@ -367,6 +366,11 @@ pub(crate) fn unknown_command(name: &[u8], arguments: &[Bytes]) -> Reply {
         text.push_str(&format!("'{}' ", shown(argument)));
     }
     Reply::error(text)
+}
+
+/// Returns the start of a client's word, for an error.
+pub(crate) fn shown(word: &[u8]) -> String {
+    word[..word.len().min(SHOWN_BYTES_MAX)].escape_ascii().to_string()
 }
 
 /// Returns the reply to COMMAND.
@@ -386,7 +390,7 @@ pub(crate) fn command(arguments: &[Bytes]) -> Reply {
 
 /// Returns the error for an unknown subcommand.
 pub(crate) fn unknown_subcommand(name: &str, subcommand: &[u8]) -> Reply {
-    let shown = subcommand[..subcommand.len().min(SHOWN_BYTES_MAX)].escape_ascii();
+    let shown = shown(subcommand);
     Reply::error(format_args!("unknown subcommand '{shown}' of {name}"))
 }
 

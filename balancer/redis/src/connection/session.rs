@@ -315,6 +315,9 @@ impl Session {
             }
             (None, _) if is_harmless => Ok(Command::Reply(Reply::Null)),
             (None, "SAVE" | "SHUTDOWN") => Err(not_in_transaction(name)),
+            (None, "CLIENT" | "CONFIG") if let [subcommand, ..] = words => {
+                Err(not_in_transaction(&format!("{name} {}", table::shown(subcommand))))
+            }
             (None, _) if DatabaseCommand::parse(name, words)?.is_some() || is_connection_command(name) => {
                 Err(not_in_transaction(name))
             }

@@ -39,6 +39,8 @@ fn invalid_command_aborts_the_transaction() {
         assert!(reply_to(&mut session, "EXEC").starts_with("EXECABORT "), "{wrong}");
     }
     assert_eq!(reply_to(&mut session, "DISCARD"), "ERR DISCARD without MULTI");
+    assert_eq!(reply_to(&mut session, "MULTI"), "OK");
+    assert!(reply_to(&mut session, "CONFIG RESETSTAT").ends_with("inside a transaction: CONFIG RESETSTAT"));
 }
 
 #[test]
