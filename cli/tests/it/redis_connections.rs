@@ -68,6 +68,24 @@ fn blocked_command_ends_with_its_connection() {
 }
 
 #[test]
+fn commands_after_a_push_see_what_a_blocked_client_has_moved() {
+    let (_data, cluster) = start(&FLAGS);
+    let [mut pusher, mut blocked, mut observer] = [(); 3].map(|()| Redis::connect(&cluster));
+    let blocks = ["GET other", "MGET other more", "LLEN other", "SET other 1", "PING"];
+    let blocks = blocks.map(|command| (format!("WATCH to => OK\nMULTI => OK\n{command} => QUEUED"), "EXEC => none"));
+    let reads = ["LLEN from => 0", "LLEN to => 1", "EXISTS from => 0"].map(|read| ("PING => PONG".into(), read));
+    for (before, after) in blocks.iter().chain(&reads).cycle().take(40) {
+        execute(&mut pusher, "DEL from to other");
+        blocked.send(&["BRPOPLPUSH", "from", "to", "0"]);
+        wait_for_blocking("it blocks", || pusher.command_line("INFO clients"), |it| it.contains("blocked_clients:1"));
+        observer.check_replies(before);
+        pusher.check_replies("LPUSH from item => 1");
+        observer.check_replies(after);
+        assert_eq!(blocked.read_reply(), "\"item\"");
+    }
+}
+
+#[test]
 fn one_pipeline_may_use_the_whole_pool() {
     const MIB: usize = 256;
     let (_data, cluster) = start(&[&FLAGS[..], &["--balancer-memory-bytes", "4GiB"]].concat());

@@ -227,9 +227,10 @@ impl Request {
         self
     }
 
-    /// Returns whether it is a read of anything but strings, and one of its keys satisfies `is_contended`.
+    /// Returns whether it may read or watch anything but strings, and one of its keys satisfies `is_contended`.
     pub(crate) fn follows_writes(&self, is_contended: impl Fn(u64) -> bool) -> bool {
-        !matches!(self.transaction.commands[..], [Command::Get { .. } | Command::GetMany { .. }])
+        let Transaction { commands, watched, .. } = &self.transaction;
+        !matches!((&commands[..], &watched[..]), ([Command::Get { .. } | Command::GetMany { .. }], []))
             && self.keys.iter().copied().any(is_contended)
     }
 }
