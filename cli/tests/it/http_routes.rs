@@ -454,6 +454,7 @@ async fn status_and_openapi_routes_respond() {
         let page = http.get(path).await;
         assert!(page.status == 200 && page.text().contains(requested));
         assert!(!page.text().contains("http://") && !page.text().contains("https://"), "{path} loads from other hosts");
+        assert!(page.text().len() < 64 << 10, "{path} has {} bytes", page.text().len());
     }
     let packed = http.send("GET", "/openapi.json", &[("accept-encoding", "gzip")], b"").await;
     assert_eq!(packed.header("content-encoding"), Some("gzip"));

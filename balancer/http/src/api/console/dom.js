@@ -2,7 +2,7 @@
 
 const byId = id => document.getElementById(id);
 
-// Creates an element. Children are elements or text.
+// Children are elements or text.
 const element = (tag, properties, ...children) => {
   const created = Object.assign(document.createElement(tag), properties);
   created.append(...children);
