@@ -72,6 +72,7 @@ pub(super) struct PlannedStep {
     pub(super) task: Task,
     pub(super) urgency: Urgency,
     space: StepSpace,
+    room: Option<Purpose>,
     reservation: Option<Reservation>,
 }
 
@@ -180,14 +181,15 @@ impl FlusherThread {
         self.space.set_freeing(policy::is_freeing(&state));
         let (task, urgency) = policy::decide(&state)?;
         let edge_bytes = self.space.last_free_bytes().saturating_sub(bytes) / 2; // the log continues to grow
-        Some(PlannedStep { task, urgency, space: StepSpace { disk_bytes, edge_bytes }, reservation })
+        Some(PlannedStep { task, urgency, space: StepSpace { disk_bytes, edge_bytes }, room, reservation })
     }
 
     pub(super) async fn take_step(&mut self, step: PlannedStep) -> Result<(), StoreError> {
-        let PlannedStep { task, space, reservation: _reservation, .. } = step;
+        let PlannedStep { task, space, room, reservation: _reservation, .. } = step;
         let disk_bytes = space.disk_bytes;
         tracing::debug!(?task, disk_bytes, free = self.space.last_free_bytes(), "takes a step");
-        if matches!(task, Task::RemoveDropped | Task::TrimHistory | Task::Compact(..)) {
+        let replaces_pages = matches!(task, Task::RemoveDropped | Task::TrimHistory | Task::Compact(..));
+        if replaces_pages {
             self.upkeep.has_replaced_pages = true;
             self.upkeep.step_pages = StepPages::Sync;
         }
@@ -219,6 +221,10 @@ impl FlusherThread {
                     }
                 }
             }
+        }
+        // The commit uses the step's reservation. A new one could be refused, and only the commit brings space back.
+        if replaces_pages && room == Some(Purpose::Free) {
+            self.release_pages().await?;
         }
         Ok(())
     }
