@@ -51,6 +51,10 @@ impl Owner {
         if is_disconnected || !shard.lease.has_majority_since(since, shard.replica.term(), me, &[to], now) {
             return Err(Failure::Busy { retry_after_ms: RETRY_MS, text: format!("replica {to} does not respond") });
         }
+        // The shard would have no leader until that replica has stored its vote.
+        if shard.has_stalled_disk(to) {
+            return Err(Failure::Busy { retry_after_ms: RETRY_MS, text: format!("the disk of replica {to} stalls") });
+        }
         if to != me {
             shard.transfer_to(to, now);
         }

@@ -31,7 +31,7 @@ const RESTART_MS: Range<u64> = 60..300;
 const SECOND_KILL_MS: Range<u64> = 1_000..4_000;
 /// Time from the return of one node to the kill of the next, in milliseconds. Shorter than the longest backoff of a connection.
 const NEXT_KILL_MS: Range<u64> = 300..500;
-/// Time in which the controller gathers the leaders, in milliseconds.
+/// Time in which the controller gathers or spreads the leaders, in milliseconds.
 const GATHER_MS: u64 = 2_000;
 /// Time within which a requested transfer usually ends, in milliseconds.
 const TRANSFER_MS_MAX: u64 = 60;
@@ -132,8 +132,12 @@ impl Run {
         if !self.stop_clients() || !self.wait_for_newest_level() {
             return;
         }
-        if self.sim.seed / FAULT_KINDS % 2 == 1 {
+        let gathers = self.sim.seed / FAULT_KINDS % 2 == 1;
+        if gathers {
             self.sim.gather_leaders();
+        }
+        // The controller's first transfers would count as elections.
+        if gathers || matches!(fault, Fault::AllDisksStall) {
             (0..GATHER_MS).for_each(|_| self.step());
         }
         let writers = self.start_writers();
@@ -242,7 +246,7 @@ impl Run {
         }
     }
 
-    /// Stalls the logs of some nodes, and then those of all.
+    /// Stalls the logs of some nodes, and then those of all. In a second stall, the controller wants to move leaders.
     fn stall_all_disks(&mut self, at: usize) {
         let stall = |run: &mut Self, hosts: &[_], stalls, ms| {
             let contexts = hosts.iter().filter_map(|host| run.sim.context(*host));
@@ -263,6 +267,14 @@ impl Run {
         if self.sum_of_terms() != before {
             self.violations.push(format!("a stall of all disks has caused an election: {}", self.describe()));
         }
+
+        stall(self, &hosts, true, STALL_MS / 8);
+        self.sim.gather_leaders();
+        stall(self, &hosts, true, STALL_MS - STALL_MS / 8);
+        if self.sum_of_terms() != before {
+            self.violations.push(format!("a leadership was transferred to a stalled disk: {}", self.describe()));
+        }
+        stall(self, &hosts, false, STALL_MS);
     }
 
     fn sum_of_terms(&self) -> u64 {

@@ -45,6 +45,11 @@ impl Shard {
         }
     }
 
+    /// Returns whether a voter's last response has reported a sync that stalls.
+    pub fn has_stalled_disk(&self, voter: ReplicaId) -> bool {
+        self.stalled_voters.contains(&voter)
+    }
+
     /// Returns the voter that should replace this leader, whose disk hangs. Returns `None` unless a majority of the voters has working disks.
     pub fn successor_with_working_disk(&self) -> Option<ReplicaId> {
         let voters = self.meta.state.voters.len();
