@@ -162,7 +162,7 @@ impl ReplicaView {
         self.active_member.store(is, Ordering::Relaxed);
     }
 
-    /// Returns the free bytes that deletes do not need at a follower which has used up its margin, if this leader cannot
+    /// Returns the free bytes that deletes do not need at a follower which is below its reserve, if this leader cannot
     /// commit without it.
     #[must_use]
     pub fn follower_bytes(&self) -> Option<u64> {

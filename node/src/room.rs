@@ -27,7 +27,8 @@ impl Shared {
         let keyspace = replica_view.keyspace();
         let refusal = if is_full { Some(disk_full()) } else { needs_full_follower.then(follower_disk_full) };
         let disk = refusal.map(|refusal| Limit { refusal, has_margin: true });
-        let needs_allowance = needs_full_follower || (is_full && !self.space.admits(Purpose::Maintain));
+        let follower_lacks_margin = replica_view.follower_bytes().is_some_and(|it| self.space.is_below_margin(it));
+        let needs_allowance = follower_lacks_margin || (is_full && !self.space.admits(Purpose::Maintain));
         let records = self.quotas.of(keyspace).filter(|it| self.sizes.hidden_bytes(replica_view.shard) >= it.bytes_max);
         let records = records.map(|quota| Limit { refusal: too_many_records(quota.bytes_max), has_margin: true });
         let room = Room { disk, needs_allowance, rows: self.quotas.limit(keyspace), records };

@@ -209,6 +209,11 @@ impl DiskSpace {
         free.saturating_sub(self.floor_bytes(Purpose::Flush) + DELETES_BYTES)
     }
 
+    /// Returns whether a disk like this one lacks its margin if it has these [`DiskSpace::bytes_beyond_deletes`].
+    pub fn is_below_margin(&self, bytes: u64) -> bool {
+        bytes <= self.floor_bytes(Purpose::Maintain).saturating_sub(self.floor_bytes(Purpose::Flush) + DELETES_BYTES)
+    }
+
     /// Returns whether puts are refused.
     pub fn is_full(&self) -> bool {
         !self.admits(Purpose::Grow) || self.has_stalled_flush()
@@ -384,6 +389,13 @@ mod tests {
             let space = DiskSpace::new(Arc::new(LocalDataDir("".into())), Arc::default(), &tuning, Box::new(drop));
             assert_eq!(space.floor_bytes(Purpose::Maintain), margin_mib << 20, "{reserve_mib} MiB");
         }
+    }
+
+    #[test]
+    fn report_of_a_follower_shows_whether_it_has_its_margin() {
+        let leader = with_free_mib(1_000);
+        let is_below = |free_mib| leader.is_below_margin(with_free_mib(free_mib).bytes_beyond_deletes());
+        assert_eq!([127, 33, 31, 0].map(is_below), [false, false, true, true]);
     }
 
     #[test]

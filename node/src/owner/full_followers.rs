@@ -1,7 +1,8 @@
 //! Lets a leader admit writes by the disks of its followers.
 //!
 //! A follower that has used up its margin accepts every entry that its leader cannot commit without it, because deletes
-//! may follow. So only the leader can keep that disk from filling up. Responses to heartbeats report the space for that.
+//! may follow. So only the leader can keep that disk from filling up. Responses to heartbeats report the space for that,
+//! as soon as the follower is below its reserve: the puts that were admitted until then must still fit.
 
 use crate::disk::space::{AllowanceHold, DiskSpace, Purpose};
 use crate::replica::{HEARTBEAT_RESPONSE, Outgoing, Replica};
@@ -14,7 +15,7 @@ use std::time::Duration;
 /// A follower that lacks a committed entry for this long cannot stand in for a full one.
 const LAG_MAX: PeerTime = PeerTime::new(Duration::from_secs(1), 8);
 
-/// What a leader knows of the followers that have used up their margins.
+/// What a leader knows of the followers that are below their reserves.
 #[derive(Default)]
 pub(super) struct FullFollowers {
     /// Those followers, with their [free bytes that deletes do not need](DiskSpace::bytes_beyond_deletes).
@@ -23,7 +24,7 @@ pub(super) struct FullFollowers {
     due_index: u64,
     /// The next such index, and the time from which it is due.
     next_due: (u64, u64),
-    /// Exists while one of them is needed.
+    /// Exists while one without its margin is needed.
     hold: Option<AllowanceHold>,
 }
 
@@ -46,7 +47,8 @@ impl FullFollowers {
         self.bytes.retain(|(id, _)| voters.contains(id));
         let others = voters.iter().filter(|id| **id != leader.id());
         let bytes = self.needed_bytes(&Vec::from_iter(others.map(|id| (*id, leader.matched_by(*id)))));
-        self.hold = bytes.map(|_| self.hold.take().unwrap_or_else(|| AllowanceHold::begin(space)));
+        let lacks_margin = bytes.is_some_and(|bytes| space.is_below_margin(bytes));
+        self.hold = lacks_margin.then(|| self.hold.take().unwrap_or_else(|| AllowanceHold::begin(space)));
         bytes
     }
 
@@ -75,9 +77,9 @@ impl FullFollowers {
     }
 }
 
-/// Returns what followers report of this disk: 0 if it has its margin, and otherwise 1 more than the bytes that are left.
+/// Returns what followers report of this disk: 0 if it has its reserve, and otherwise 1 more than the bytes that are left.
 pub(super) fn space_report(space: &DiskSpace) -> u64 {
-    let is_full = !space.admits(Purpose::Maintain);
+    let is_full = !space.admits(Purpose::Grow);
     if is_full { 1 + space.bytes_beyond_deletes() } else { 0 }
 }
 

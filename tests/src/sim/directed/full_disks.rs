@@ -144,7 +144,7 @@ fn fill_and_free(run: &mut Run, circumstance: Circumstance) {
         run.cluster.nodes[at].disk.set_capacity(match circumstance {
             Circumstance::SmallerDisks(count) if at < count => SMALLER_DISK_BYTES,
             Circumstance::TinyDisk if at == 0 => RESERVE_BYTES * 3 / 2,
-            Circumstance::LostNode if at == 0 => SMALLER_DISK_BYTES,
+            Circumstance::LostNode if at == 0 => DISK_BYTES,
             Circumstance::LostNode | Circumstance::OtherPrograms => 2 * DISK_BYTES,
             _ => DISK_BYTES,
         });
@@ -154,6 +154,9 @@ fn fill_and_free(run: &mut Run, circumstance: Circumstance) {
     let value_bytes = *[0, 400, 1_300, 2_000, 4_000, 33_000].choose(rng).expect("there are sizes");
     let value_bytes = value_bytes.max(200_usize.saturating_sub(key_bytes)); // smaller rows would take too long
     let shape = RowShape { key_bytes, value_bytes, is_ascending: rng.random(), expires: rng.random() };
+    // These rows take several times their size on disk, so the puts in flight take most from a follower.
+    let costliest = RowShape { key_bytes: KEY_BYTES_MAX, value_bytes: 0, expires: true, ..shape };
+    let shape = if circumstance == Circumstance::LostNode && run.sim.seed % 2 == 1 { costliest } else { shape };
     let addrs = run.cluster.addrs(&run.sim);
     let filler = Arc::new(Filler { addrs, circumstance, shape, next: AtomicU64::new(0), stored: Mutex::default() });
     if let Err(error) = run_parts(run, &filler) {
@@ -172,6 +175,10 @@ fn run_parts(run: &mut Run, filler: &Arc<Filler>) -> ClientResult {
     if filler.circumstance == Circumstance::LostNode {
         run.wait_for("all replicas exist", Run::is_fully_replicated);
         run.cluster.end_node(&mut run.sim, 1, ConnectionLoss::Reset);
+        let disk = run.cluster.nodes[0].disk.clone();
+        disk.set_capacity(DISK_BYTES - disk.free_bytes() + RESERVE_BYTES * 5 / 6);
+        run_part(run, "puts into a follower's reserve", filler.clone().expect_refusal(), |_| ())?;
+        disk.set_capacity(DISK_BYTES);
     }
     run_part(run, "filling", filler.clone().fill(), |_| ())?;
     match filler.circumstance {
@@ -300,6 +307,20 @@ impl Filler {
             }
             self.stored.lock().append(&mut numbers);
         }
+    }
+
+    /// Puts a few rows slowly, one of which must be refused.
+    async fn expect_refusal(self: Arc<Self>) -> ClientResult {
+        let keyspace = self.keyspace().await?;
+        for _ in 0..2 * REFUSALS {
+            sleep(PAUSE).await;
+            let is_stored = self.put(&keyspace, &[0], false).await?;
+            self.delete(&keyspace, &[0]).await?;
+            if !is_stored {
+                return Ok(());
+            }
+        }
+        Err("none is refused".into())
     }
 
     async fn overwrite(self: Arc<Self>) -> ClientResult {
