@@ -164,8 +164,9 @@ class Benchmark:
             def one_turn(work: tuple[str, int, int]) -> Turn:
                 rates: Turn = {}
                 for name in random.sample(list(clusters), len(clusters)):  # as in `in_turn`
-                    measured = self.load(clusters[name], work, *(peers if name == SHKV else ()))
-                    systems = (name, VALKEY, EVERYSEC_VALKEY)
+                    # Each binary takes turns with the peers, so that all are measured under the same conditions.
+                    measured = self.load(clusters[name], work, *peers)
+                    systems = (name, VALKEY, EVERYSEC_VALKEY) if name == SHKV else (name,)
                     rates |= {system: it["ops_per_sec"] for system, it in zip(systems, measured, strict=False)}
                 return rates
 
