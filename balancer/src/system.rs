@@ -335,7 +335,7 @@ pub(crate) async fn take_lease(
         BatchOp::Check { key: LEASE, condition: unchanged(rows.lease) },
         BatchOp::Put { key: CONTROLLER, value_bytes: value.len() as u32, condition },
     ];
-    conditional(cluster, ops, value).await
+    write_lease(cluster, ops, value).await
 }
 
 /// Releases the controller lease if `controller` still has this version.
@@ -343,7 +343,7 @@ pub(crate) async fn release_lease(cluster: &Arc<Cluster>, version: u64, term: u6
     let value = codec::encode(&Controller { balancer: lease::NO_BALANCER, addr: String::new(), term })?;
     let condition = Condition::Version(version);
     let ops = vec![BatchOp::Put { key: CONTROLLER, value_bytes: value.len() as u32, condition }];
-    conditional(cluster, ops, value).await.map(drop)
+    write_lease(cluster, ops, value).await.map(drop)
 }
 
 /// Renews the controller lease. Returns `false` if `controller` has another version.
@@ -353,17 +353,27 @@ pub(crate) async fn renew_lease(cluster: &Arc<Cluster>, version: u64) -> Result<
         BatchOp::Check { key: CONTROLLER, condition: Condition::Version(version) },
         BatchOp::Put { key: LEASE, value_bytes: value.len() as u32, condition: Condition::Always },
     ];
-    Ok(conditional(cluster, ops, value).await?.is_some())
+    Ok(write_lease(cluster, ops, value).await?.is_some())
 }
 
-/// Applies all operations atomically and returns the new revision; `None` if a condition does not hold.
+/// Like [`conditional`], but is not repeated. The next check reads the lease again, so the shard need store no outcome.
+async fn write_lease(cluster: &Arc<Cluster>, ops: Vec<BatchOp<'_>>, tail: Vec<u8>) -> Result<Option<u64>, SystemError> {
+    let head = codec::encode(&Batch { keyspace: KeyspaceId::SYSTEM, ops, id: None })?;
+    revision_of(request(cluster, Kind::Batch, head, tail).await)
+}
+
+/// Applies all operations atomically and once, and returns the new revision; `None` if a condition does not hold.
 pub(crate) async fn conditional(
     cluster: &Arc<Cluster>,
     ops: Vec<BatchOp<'_>>,
     tail: Vec<u8>,
 ) -> Result<Option<u64>, SystemError> {
     let head = codec::encode(&Batch { keyspace: KeyspaceId::SYSTEM, ops, id: None })?;
-    match request(cluster, Kind::Batch, head, tail).await {
+    revision_of(write_once(cluster, &head, &tail).await)
+}
+
+fn revision_of(written: Result<Frame, Failure>) -> Result<Option<u64>, SystemError> {
+    match written {
         Ok(answer) => {
             let done: BatchDone = codec::decode(&answer.head)?;
             let revision = done.revisions.iter().find(|(shard, _)| *shard == ShardId::SYSTEM);

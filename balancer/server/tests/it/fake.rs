@@ -70,6 +70,8 @@ struct State {
     usurper: Option<Controller>,
     /// Results of the batches that are conditional on `controller`, except renewals of the lease.
     controller_writes: Vec<Result<(), Failure>>,
+    /// The key of the system shard whose next write is lost, with an unknown outcome.
+    lost_write: Option<&'static [u8]>,
     /// Number of pages that nodes have merged from several shards.
     merged: usize,
 }
@@ -158,6 +160,11 @@ impl World {
     /// Returns the results of the changes that holders of the lease have written.
     pub fn controller_writes(&self) -> Vec<Result<(), Failure>> {
         self.state.lock().controller_writes.clone()
+    }
+
+    /// Loses the next write of a key of the system shard, or none. Returns the key that was still waiting for that.
+    pub fn lose_write(&self, key: Option<&'static [u8]>) -> Option<&'static [u8]> {
+        std::mem::replace(&mut self.state.lock().lost_write, key)
     }
 
     /// Removes the replica of a shard from a node.
@@ -358,6 +365,7 @@ impl Inner {
                 }
                 done(codec::encode(&self.status(&state)).unwrap())
             }
+            Kind::UseReadMode => Err(Failure::unknown("these nodes have no read mode")),
             Kind::CreateReplica => {
                 let create: CreateReplica = codec::decode(&frame.head).unwrap();
                 self.create(create)?;
@@ -510,7 +518,7 @@ impl Inner {
             return Err(Failure::WrongShard { epoch });
         }
         let elected = is_elected(&state, id);
-        let State { shards, usurper, controller_writes, merged, .. } = &mut *state;
+        let State { shards, usurper, controller_writes, lost_write, merged, .. } = &mut *state;
         let shard = shards.get_mut(&id).unwrap();
         let lead = || match shard.leader {
             _ if !elected => Err(Failure::NotLeader { hint: None }),
@@ -543,6 +551,9 @@ impl Inner {
             Kind::Batch => {
                 lead()?;
                 let batch: Batch<'_> = codec::decode_borrowed(&frame.head).unwrap();
+                if lost_write.take_if(|key| batch.ops.iter().any(|op| op.key() == *key)).is_some() {
+                    return Err(Failure::unknown("planted by a test"));
+                }
                 let is_check = |op: &BatchOp<'_>| matches!(op, BatchOp::Check { key: b"controller", .. });
                 let is_controller_write = id == ShardId::SYSTEM
                     && batch.ops.iter().any(is_check)

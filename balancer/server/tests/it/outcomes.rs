@@ -5,7 +5,8 @@ use crate::setup::{Setup, send_request, setup};
 use shkv_client::{Client, Error};
 use shkv_net::link::done_or_failure;
 use shkv_proto::message::{
-    Advance, Batch, BatchOp, Condition, Failure, RefusalCode, Restore, RestoreStep, Write, WriteId,
+    Advance, Batch, BatchOp, Condition, Failure, ReadMode, RecordBackup, RefusalCode, Restore, RestoreStep, Write,
+    WriteId,
 };
 use shkv_proto::{Kind, ShardId, codec};
 use shkv_server::Bootstrap;
@@ -65,6 +66,17 @@ async fn client_reports_unknown_outcome_of_restore_steps() {
     refuse_after_unknown_outcome(&setup);
     let advanced = client.advance("default", 7).await;
     assert!(matches!(advanced, Err(Error::Unknown { .. })), "{advanced:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_of_operators_outlast_a_lost_write_of_the_system_shard() {
+    let setup = setup(1, LAYOUT).await;
+    let client = Client::connect([setup.balancer.addr().to_string()]).await.unwrap();
+    setup.world.lose_write(Some(b"reads"));
+    assert_eq!(client.read_mode(Some(ReadMode::Quorum)).await.unwrap().mode, ReadMode::Quorum);
+    assert_eq!(setup.world.lose_write(Some(b"backup")), None);
+    client.record_backup(RecordBackup { unix_ms: 1, every_ms: 0 }).await.unwrap();
+    assert_eq!(setup.world.lose_write(None), None);
 }
 
 /// Nodes accept these writes from a balancer, so the balancer must refuse them.
