@@ -602,8 +602,13 @@ impl Owner {
         found.extend(shards); // built in place, because moving it takes longer than a write
         let mut keys: SmallVec<(&Memtable, &[u8]), PREFETCHED> = SmallVec::new();
         for (view, replica) in &found {
-            for entry in replica.next_committed().take(PREFETCHED) {
+            let mut bytes = 0;
+            for entry in replica.next_committed() {
                 machine::keys::keys_of(&entry.data, |key| keys.push((&view.active, key)));
+                bytes += entry.data.len();
+                if bytes >= APPLIED_BYTES_MAX {
+                    break; // a later round applies the rest
+                }
             }
         }
         for keys in keys.chunks(PREFETCHED) {
