@@ -21,8 +21,6 @@ use std::time::Duration;
 
 /// Lifetime of a token that a command signs for itself. The client's clock may be behind the cluster's by up to this time.
 const SIGNED_TOKEN_TIME: Duration = Duration::from_secs(86_400);
-/// Timeout for registering a new token with the cluster. An unregistered token is valid, but is not listed.
-const RECORD_TIME_MAX: Duration = Duration::from_secs(2);
 /// Maximum size of a file with a secret or a token.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
@@ -195,12 +193,10 @@ async fn create(global: &Global, args: NewAccess) -> Result<Outcome, CliError> {
     let admin_token = SecretSource::of(global).map(|source| sign_admin_token(&source)).transpose()?;
     let recording =
         async { connect_with(global, admin_token).await?.record_access(&token).await.map_err(CliError::from) };
-    let recorded = tokio::time::timeout(RECORD_TIME_MAX, recording).await;
-    let is_recorded = matches!(recorded, Ok(Ok(())));
-    if !is_recorded {
-        let text =
-            "the token could not be recorded in the cluster: it is valid, but `shkv access list` does not show it";
-        outcome::warn(global.output, text);
+    let recorded = recording.await;
+    if let Err(error) = &recorded {
+        let text = "the token is valid, but may be missing from `shkv access list`; keep it, to be able to revoke it";
+        outcome::warn(global.output, &format!("{text}: {}", error.text()));
     }
     restrict_stdout_permissions();
     let mut out = Out::new();
@@ -208,7 +204,7 @@ async fn create(global: &Global, args: NewAccess) -> Result<Outcome, CliError> {
         Output::Text => out.line(text.trim_end())?,
         Output::Json | Output::Jsonl => out.json_line(&json!({
             field: text, "id": grant.id.to_string(), "name": grant.name,
-            "rights": grant.rights.to_strings(), "expires_unix_s": expires_unix_s, "listed": is_recorded,
+            "rights": grant.rights.to_strings(), "expires_unix_s": expires_unix_s, "listed": recorded.is_ok(),
         }))?,
     }
     out.flush()?;

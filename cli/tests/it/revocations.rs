@@ -1,9 +1,32 @@
-//! Tokens stay listed or revoked in a cluster that is rebuilt with the same secret.
+//! Tokens stay listed or revoked in a cluster that pauses, or is rebuilt with the same secret.
 
 use crate::backup::{run, run_json, run_refused, start};
 use crate::binaries::binary;
+use shkv_tests::Frozen;
 use std::os::unix::fs::PermissionsExt;
-use std::process::Command;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+fn write_secret(path: &str) {
+    std::fs::write(path, Command::new(binary()).arg("secret").output().unwrap().stdout).unwrap();
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).unwrap();
+}
+
+#[test]
+fn token_is_listed_after_a_pause_within_the_timeout() {
+    let files = tempfile::tempdir().unwrap();
+    let secret = files.path().join("secret").display().to_string();
+    write_secret(&secret);
+    let (_data, cluster) = start(&["--nodes", "1", "--shards", "1", "--secret-file", &secret]);
+    let frozen = Frozen::new(&[cluster.pid()]);
+    let mut create = cluster.command(&["access", "create", "web", "--timeout", "1m", "--secret-file", &secret]);
+    let creating = create.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    std::thread::sleep(Duration::from_secs(3));
+    drop(frozen);
+    let created = creating.wait_with_output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&created.stderr), "");
+    run_json(&cluster, &["access", "revoke", "web", "--secret-file", &secret]);
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_and_recover_keep_revocations() {
@@ -11,8 +34,7 @@ async fn restore_and_recover_keep_revocations() {
     let [secret, token, backup, recovered] =
         ["secret", "token", "backup", "recovered"].map(|name| files.path().join(name).display().to_string());
     let shkv = |args: &[&str]| Command::new(binary()).args(args).output().unwrap();
-    std::fs::write(&secret, shkv(&["secret"]).stdout).unwrap();
-    std::fs::set_permissions(&secret, std::fs::Permissions::from_mode(0o600)).unwrap();
+    write_secret(&secret);
     let admin = ["--secret-file", &secret];
     let flags = ["--nodes", "1", "--shards", "1", "--secret-file", &secret];
 
