@@ -35,14 +35,16 @@ fn switch(text: &str) -> Result<bool, &'static str> {
 
 #[derive(Debug, Subcommand)]
 pub enum AccessCommand {
-    /// Create an access token; needs the cluster's secret, but no connection
+    /// Create an access token; needs the cluster's secret
     ///
     /// Every token can read the cluster's status and metrics. Without --read, --write or --admin it has no other right, which suits a
     /// monitoring system.
+    ///
+    /// If the cluster cannot be reached, the token is valid but not listed. Only `shkv access revoke TOKEN` can then revoke it.
     Create(NewAccess),
     /// List the access tokens that were registered at the cluster when they were created
     List,
-    /// Revoke an access token, and close its open connections
+    /// Revoke an access token, also for its open connections
     Revoke(RevokedAccess),
     /// Print the cluster's certificate, for programs such as `curl --cacert`; needs the cluster's secret
     Certificate,
