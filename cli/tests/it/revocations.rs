@@ -1,5 +1,7 @@
 //! Tokens stay listed or revoked in a cluster that pauses, or is rebuilt with the same secret.
 
+#![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test waits, and panics on errors")]
+
 use crate::backup::{run, run_json, run_refused, start};
 use crate::binaries::binary;
 use shkv_tests::Frozen;
