@@ -136,8 +136,8 @@ impl Client {
         self.record_grant(&grant, &AccessSigner { secret: token.secret_id() }).await
     }
 
-    /// Revokes a token by its id, or by its name if the name is unique. Connections that use the token are closed, and new ones are
-    /// refused.
+    /// Revokes a token by its id, or by its name if the name is unique. Connections that use the token lose its rights,
+    /// and new ones are refused.
     ///
     /// # Errors
     /// [`Error::Unavailable`], or [`Error::Refused`], for example if the token does not exist.

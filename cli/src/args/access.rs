@@ -73,7 +73,7 @@ pub struct NewAccess {
 
 #[derive(Debug, Args)]
 pub struct RevokedAccess {
-    /// The token, or its name or id
+    /// The token, or its name or id; after `--`, also the text of a certificate
     #[arg(value_name = "TOKEN")]
     pub which: String,
 }

@@ -14,7 +14,9 @@ use serde_json::json;
 use shkv_client::{Access, AccessToken};
 use shkv_net::access::{Keyring, Secret, Secrets};
 use shkv_net::platform;
+use shkv_net::tls::claims_of_certificate;
 use shkv_proto::access::{AccessId, Grant, Right, Rights};
+use shkv_proto::message::AccessSigner;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -218,6 +220,10 @@ async fn revoke(global: &Global, id_or_name: &str) -> Result<Outcome, CliError> 
             client.record_access(&token).await?; // the token may not have been registered when it was created
             let id = token.claims().map_or_else(String::new, |grant| grant.id.to_string());
             client.revoke_access(&id).await?
+        }
+        Err(_) if let Some(grant) = claims_of_certificate(id_or_name) => {
+            client.record_grant(&grant, &AccessSigner::default()).await?;
+            client.revoke_access(&grant.id.to_string()).await?
         }
         Err(_) => client.revoke_access(id_or_name).await?,
     };

@@ -127,6 +127,27 @@ fn certificate_has_the_rights_of_its_grant() {
 }
 
 #[test]
+fn unlisted_certificate_is_revoked_by_its_text() {
+    let closed = ClosedCluster::start(&[]);
+    closed.client("blue", &["--write", "blue"]).put("key", "1");
+    // No server can listen on the port 0.
+    let offline = ["access", "create", "reader", "--read", "blue", "--certificate", "--addr", "127.0.0.1:0"];
+    let certificate = closed.save("reader", &offline);
+    assert!(!stdout_of(&mut closed.command(&["access", "list"])).contains("reader"));
+    let import = |into: &str| {
+        let mut command = closed.command(&["import", &format!("etcds://{}", closed.etcd.addr), "--keyspace", into]);
+        command.arg("--etcd-cacert").arg(closed.folder.path().join("cluster.pem")).arg("--etcd-cert").arg(&certificate);
+        command
+    };
+    stdout_of(&mut import("copy"));
+
+    let text = std::fs::read_to_string(&certificate).unwrap();
+    stdout_of(closed.command(&["access", "revoke"]).args(["--", &text]));
+    let refusal = || stderr_of(&mut import("copy"));
+    wait_for_blocking("the certificate is revoked", refusal, |error| error.contains("invalid auth token"));
+}
+
+#[test]
 fn metrics_need_any_valid_token() {
     let closed = ClosedCluster::start(&[]);
     assert_eq!(closed.etcd.call("auth/status", &json!({}))["enabled"], true);

@@ -14,6 +14,7 @@ use rcgen::{
 };
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
+use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, TrustAnchor};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier};
@@ -184,6 +185,12 @@ pub(super) fn grant_of(certificate: &CertificateDer<'_>) -> Option<Grant> {
     let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
     let encoded = certificate.valid_uri_names().find_map(|uri| uri.strip_prefix(GRANT_URI))?;
     codec::decode(&URL_SAFE_NO_PAD.decode(encoded).ok()?).ok()
+}
+
+/// Returns the grant that a client certificate in PEM claims, without verifying it.
+#[must_use]
+pub fn claims_of_certificate(pem: &str) -> Option<Grant> {
+    grant_of(&CertificateDer::from_pem_slice(pem.as_bytes()).ok()?)
 }
 
 /// Combines a certificate chain with its private key.

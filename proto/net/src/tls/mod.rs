@@ -14,7 +14,7 @@ mod web;
 
 pub use certificates::Authority;
 pub(crate) use certificates::{ClientSide, ServerSide, member};
-pub use certificates::{SetupError, install_default_provider};
+pub use certificates::{SetupError, claims_of_certificate, install_default_provider};
 pub use foreign_server::{ForeignTlsError, client_config, connect_blocking};
 pub use stream::{ReadHalf, Stream, WriteHalf};
 pub(crate) use stream::{accept, connect, is_tls};
